@@ -87,7 +87,7 @@ def test_failed_or_incomplete_run_fails(tmp_path, tests, reason):
 
 
 @pytest.mark.slow
-def test_a_run_that_leaves_a_test_out_fails(tmp_path):
+def test_run_that_leaves_a_test_out_fails(tmp_path):
     (tmp_path / "conftest.py").write_text(
         "def pytest_runtest_protocol(item):\n    return item.name == 'test_b' or None\n"
     )

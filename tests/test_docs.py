@@ -31,7 +31,7 @@ def make_page_param(path: Path):
 
 
 @pytest.mark.parametrize("path", [*map(make_page_param, documents.DOCUMENTS)])
-def test_the_examples_print_what_the_document_says(path, tmp_path, request):
+def test_examples_print_what_the_document_says(path, tmp_path, request):
     with documents.shell_for(path, tmp_path) as shell:
         before = set(tmp_path.iterdir())
         for example in documents.examples(path):
@@ -80,14 +80,14 @@ def test_hidden_commands_set_up_later_examples(tmp_path):
 
 
 @pytest.mark.parametrize("lines", ["$ false", "$ echo a\nb", "$ cd missing"])
-def test_a_hidden_command_can_fail(lines, tmp_path):
+def test_hidden_command_can_fail(lines, tmp_path):
     with pytest.raises(AssertionError):
         run_page(f"<!-- test\n{lines}\n-->\n", tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--archive backup "])
-def test_a_hidden_server_appears_to_use_the_default_port(options, tmp_path):
+def test_hidden_server_appears_to_use_the_default_port(options, tmp_path):
     example = "$ sturdis cli --target redis://localhost:6379 config get port | tee port\n…\n…6379…"
     run_page(f"<!-- test server {options}-->\n```console\n{example}\n```\n", tmp_path)
     assert not re.search(r"\b6379\b", (tmp_path / "port").read_text())
@@ -101,7 +101,7 @@ def read_text(name: str) -> str:
     return (ROOT / name).read_text()
 
 
-def test_the_tutorial_has_examples_to_run():
+def test_tutorial_has_examples_to_run():
     assert len(documents.examples(documents.TUTORIAL)) >= 6
 
 
@@ -214,7 +214,7 @@ def test_documents_cited_in_code_exist():
             assert not anchor or anchor in list_anchors(ROOT / cited), f"{path}: {cited}#{anchor}"
 
 
-def test_the_index_of_the_manual_has_every_page():
+def test_index_of_the_manual_has_every_page():
     linked = set(re.findall(r"\]\(([\w-]+\.md)", read_text("docs/README.md")))
     assert linked == {path.name for path in (ROOT / "docs").glob("*.md")} - {"README.md"}
 
@@ -228,7 +228,7 @@ def list_nav_pages(entry=None) -> list[str]:
     return [page for child in children for page in list_nav_pages(child)]
 
 
-def test_the_navigation_has_every_page_once():
+def test_navigation_has_every_page_once():
     pages = [str(path.relative_to(ROOT / "docs")) for path in (ROOT / "docs").rglob("*.md")]
     listed = [page for page in list_nav_pages() if not page.startswith("repository/")]
     assert sorted(listed) == sorted(pages)
@@ -262,7 +262,7 @@ def test_index_lists_every_decision():
             assert f"({path.name}#{anchor})" in index
 
 
-def test_the_architecture_page_draws_the_layers_of_the_import_contract():
+def test_architecture_page_draws_the_layers_of_the_import_contract():
     contracts = tomllib.loads(read_text("pyproject.toml"))["tool"]["importlinter"]["contracts"]
     layers = [contract["layers"] for contract in contracts if contract["type"] == "layers"]
     drawing = read_text("docs/architecture.md").split("```")[1].strip().split("\n   ↓\n")

@@ -22,7 +22,7 @@ def test_repair_table_matches_the_record():
     assert "\n".join(table.format_page_summary(lines)) in page.PAGE.read_text()
 
 
-def test_a_page_without_its_markers_is_refused():
+def test_page_without_its_markers_is_rejected():
     with pytest.raises(ValueError, match="record:begin"):
         page.render("# Nothing\n", [KILLS])
 

@@ -31,7 +31,7 @@ def run_with_server(*command: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 @examples
-def test_an_example_says_in_one_line_what_it_did(example):
+def test_example_prints_one_line_summary(example):
     run = run_with_server(*example)
     assert run.returncode == 0, run
     assert bool(re.fullmatch(LINE, run.stdout)), run
@@ -40,7 +40,7 @@ def test_an_example_says_in_one_line_what_it_did(example):
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 @examples
-def test_an_example_leaves_no_keys_behind(example):
+def test_example_leaves_no_keys_behind(example):
     run = run_with_server("sh", "-c", f"{shlex.join(example)} && {shlex.join(STURDIS)} cli dbsize")
     assert run.returncode == 0, run
     assert bool(re.fullmatch(LINE + r"0\n", run.stdout)), run

@@ -104,7 +104,7 @@ def reader(tmp_path):
         ),
     ],
 )  # fmt: skip
-def test_the_commands_of_a_guide_work_in_order(reader, page, outputs):
+def test_commands_of_a_guide_work_in_order(reader, page, outputs):
     reader.server.call("CONFIG", "SET", "maxmemory", "100mb")
     for command, output in zip(read_commands(page), outputs, strict=True):
         assert output in reader.run(command), command
@@ -119,20 +119,20 @@ def test_each_command_for_failed_jobs_selects_the_jobs_it_says(reader, number, w
     assert reader.server.call("ZCARD", "bull:mails:failed") == failed
 
 
-def test_the_doctor_options_work(reader):
+def test_doctor_options_work(reader):
     (reader.folder / "worker.log").write_text("Error: Missing lock for job 1. moveToFinished\n")
     for command in read_commands("stuck-jobs.md"):
         assert "mails" in reader.run(command, exit_code=1)
     assert "mails" in (reader.folder / "report.html").read_text()
 
 
-def test_the_probe_passes_for_a_paused_queue(reader):
+def test_probe_passes_for_a_paused_queue(reader):
     (probe,) = read_commands("workers.md")
     reader.run(f"sturdis queues pause {URL} mails")
     assert "paused" in reader.run(probe)
 
 
-def test_the_ci_step_fails_for_unsafe_settings_but_the_smoke_test_does_not(reader):
+def test_ci_step_fails_for_unsafe_settings_but_the_smoke_test_does_not(reader):
     step = yaml.safe_load(read_code_blocks("ci.md", "yaml")[0])[-1]
     assert set(step["env"]) == {"REDIS_URL", "REDISCLI_AUTH"}
     reader.run(step["run"].removeprefix("./node_modules/.bin/"), exit_code=1)
@@ -145,13 +145,13 @@ def test_the_ci_step_fails_for_unsafe_settings_but_the_smoke_test_does_not(reade
     assert (reader.folder / "doctor.html").exists()
 
 
-def test_the_acl_example_has_the_rules_that_the_security_page_documents():
+def test_acl_example_has_the_rules_that_the_security_page_documents():
     rules = re.search(r"'>monitor-password' (.*)", (ROOT / "docs/connecting.md").read_text())[1]
     in_a_table = rules.replace("'", "").replace("|", r"\|")
     assert f"`{in_a_table}`" in (ROOT / "docs/security.md").read_text()
 
 
-def test_the_managed_guide_works_on_local_servers(reader):
+def test_managed_guide_works_on_local_servers(reader):
     login, direct, tunnel, ignore, restore = read_commands("managed.md")
     host = tunnel.split()[-1]
     authority = Authority(reader.folder / "ca")
@@ -193,7 +193,7 @@ def test_each_way_to_restore_returns_the_jobs(reader):
     reader.start_backup("sturdis archive run redis://NEW-HOST:6379 ./backup --adopt")
 
 
-def test_a_backup_with_automatic_restores_passes_both_checks(reader):
+def test_backup_with_automatic_restores_passes_both_checks(reader):
     prove, verify, *_, start = read_commands("backup.md")
     reader.start_backup(start)
     assert "Restore test passed" in reader.run(prove)
@@ -201,7 +201,7 @@ def test_a_backup_with_automatic_restores_passes_both_checks(reader):
 
 
 @pytest.mark.tier("age")
-def test_the_encrypted_backup_starts(reader):
+def test_encrypted_backup_starts(reader):
     reader.run("age-keygen -o key")
     reader.start_backup(read_commands("encryption.md")[0])
     assert "encrypted for" in reader.run(f"sturdis archive status {URL} ./backup --key-file key")
@@ -227,7 +227,7 @@ def get_restricted_credentials(policy, s3):
 
 @pytest.mark.tier("s3")
 @pytest.mark.tier("curl")
-def test_the_s3_policy_allows_a_backup_and_a_restore_only_under_its_prefix(reader):
+def test_s3_policy_allows_a_backup_and_a_restore_only_under_its_prefix(reader):
     s3 = reader.stack.enter_context(buckets.s3_server(reader.folder / "s3"))
     reader.placeholders |= {"BUCKET": buckets.BUCKET, "PREFIX": "production"}
     (policy,) = read_code_blocks("backup.md", "json")

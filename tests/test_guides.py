@@ -13,7 +13,7 @@ from tests.documents import ROOT, Example
 PICTURE = runpy.run_path(str(ROOT / "scripts/picture.py"))
 
 
-def test_the_library_examples_print_what_their_comments_say(tmp_path):
+def test_library_examples_print_what_their_comments_say(tmp_path):
     page = (ROOT / "docs/library.md").read_text()
     program = "".join(re.findall(r"(?ms)^```python\n(.*?)^```", page))
     expected = re.findall(r"(?m)^ *print\(.*\)  # (.*)$", program)
@@ -43,14 +43,14 @@ def extract_findings(svg: str) -> list[str]:
 
 
 @pytest.mark.tier("proc")
-def test_the_picture_shows_what_verify_prints():
+def test_picture_shows_what_verify_prints():
     documented = extract_findings((ROOT / "docs/picture.svg").read_text())
     assert "Fix:" in documented
     assert documented == extract_findings(PICTURE["draw"]()), "run `make picture`"
 
 
 @pytest.mark.slow
-def test_the_picture_in_the_readme_shows_what_doctor_prints():
+def test_picture_in_the_readme_shows_what_doctor_prints():
     def extract_words(svg: str) -> list[str]:
         text = " ".join(extract_text(svg).split())
         assert "…" not in text

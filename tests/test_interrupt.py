@@ -27,7 +27,7 @@ except KeyboardInterrupt:
 """
 
 
-def test_an_interrupt_in_a_finalizer_is_not_lost():
+def test_interrupt_in_a_finalizer_is_not_lost():
     output = subprocess.check_output(
         [sys.executable, "-c", PROGRAM], text=True, timeout=WAIT_TIMEOUT_SECONDS
     )

@@ -125,7 +125,7 @@ def test_no_page_example_or_source_starts_a_download_of_sturdis():
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_the_documented_commands_ask_no_registry_where_sturdis_is_missing(project):
+def test_documented_commands_ask_no_registry_where_sturdis_is_missing(project):
     for page in ("README.md", "npm/README.md", "docs/install.md", "docs/platforms.md"):
         commands = set(re.findall(r"[./\w]*/\.bin/sturdis", (ROOT / page).read_text()))
         assert [project.run(f"{command} --version").returncode for command in commands] == [127]
@@ -208,7 +208,7 @@ def test_starts_when_yarn_drops_no_option_of_sturdis(project, line, words):
 
 @pytest.mark.slow
 @pytest.mark.tier("yarn")
-def test_the_refusal_repeats_no_password(project):
+def test_refusal_repeats_no_password(project):
     project.install()
     result = project.run("yarn -s sturdis cli --target redis://:s3cret@host -- ping")
     assert extract_advice(result) == "yarn -s sturdis -- cli --target URL -- ping"
@@ -226,7 +226,7 @@ def test_refuses_when_npm_drops_ephemeral(project, start):
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_refuses_a_confirmed_change_when_npm_drops_dry_run(project):
+def test_rejects_a_confirmed_change_when_npm_drops_dry_run(project):
     project.install()
     result = project.run("npm exec --dry-run -- sturdis restore --yes")
     assert "started as" not in result.stdout
@@ -235,7 +235,7 @@ def test_refuses_a_confirmed_change_when_npm_drops_dry_run(project):
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_refuses_apply_without_yes_when_npm_drops_dry_run(project):
+def test_rejects_apply_without_yes_when_npm_drops_dry_run(project):
     project.install()
     result = project.run("npm exec --dry-run -- sturdis apply")
     assert "started as" not in result.stdout

@@ -145,7 +145,7 @@ def make_asset(name, content):
     return {"name": name, "state": "uploaded", "digest": f"sha256:{digest}"}
 
 
-def test_a_new_image_is_tagged():
+def test_new_image_is_tagged():
     install_fake_command("docker", error=f"ERROR: {IMAGE}:{VERSION}: not found")
     publish.main(TAG_IMAGE)
     assert logged_calls() == [
@@ -153,20 +153,20 @@ def test_a_new_image_is_tagged():
     ]
 
 
-def test_an_image_of_the_same_commit_keeps_its_tag():
+def test_image_of_the_same_commit_keeps_its_tag():
     install_fake_command("docker", reply=make_image("this-commit"))
     publish.main(TAG_IMAGE)
     assert logged_calls() == []
 
 
-def test_an_image_of_another_commit_is_a_conflict():
+def test_image_of_another_commit_is_a_conflict():
     install_fake_command("docker", reply=make_image("other-commit"))
     with pytest.raises(SystemExit, match="different contents"):
         publish.main(TAG_IMAGE)
     assert logged_calls() == []
 
 
-def test_a_release_stays_a_draft_if_an_upload_fails():
+def test_release_stays_a_draft_if_an_upload_fails():
     install_fake_command("gh", error="release not found", failing_argument="second.tgz")
     with pytest.raises(SystemExit, match=r"second\.tgz` failed"):
         publish.main(PUBLISH_RELEASE)
@@ -176,7 +176,7 @@ def test_a_release_stays_a_draft_if_an_upload_fails():
     ]
 
 
-def test_a_draft_with_an_interrupted_upload_is_completed():
+def test_draft_with_an_interrupted_upload_is_completed():
     assets = [make_asset("first.whl", b"first"), {"name": "second.tgz", "state": "starter"}]
     install_fake_command("gh", reply={"isDraft": True, "assets": assets})
     publish.main(PUBLISH_RELEASE)
@@ -187,14 +187,14 @@ def test_a_draft_with_an_interrupted_upload_is_completed():
     ]
 
 
-def test_a_complete_release_is_not_changed():
+def test_complete_release_is_not_changed():
     assets = [make_asset("first.whl", b"first"), make_asset("second.tgz", b"second")]
     install_fake_command("gh", reply={"isDraft": False, "assets": assets})
     publish.main(PUBLISH_RELEASE)
     assert logged_calls() == []
 
 
-def test_a_different_release_file_prevents_all_uploads():
+def test_different_release_file_prevents_all_uploads():
     install_fake_command(
         "gh", reply={"isDraft": True, "assets": [make_asset("second.tgz", b"other")]}
     )
@@ -204,7 +204,7 @@ def test_a_different_release_file_prevents_all_uploads():
 
 
 @pytest.mark.parametrize(("command", "argv"), [("docker", TAG_IMAGE), ("gh", PUBLISH_RELEASE)])
-def test_a_failed_lookup_does_not_count_as_unpublished(command, argv):
+def test_failed_lookup_does_not_count_as_unpublished(command, argv):
     install_fake_command(command, error="503 Service Unavailable")
     with pytest.raises(SystemExit, match="503"):
         publish.main(argv)

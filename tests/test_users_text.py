@@ -116,7 +116,7 @@ def test_user_text_never_starts_a_line(url, words):
 
 
 @pytest.mark.slow
-def test_the_page_of_doctor_has_no_private_text(url, home):
+def test_page_of_doctor_has_no_private_text(url, home):
     sturdis("doctor", url, "--html", "page.html")
     page = (home / "page.html").read_text()
     assert "flows.stuck" in page
@@ -159,7 +159,7 @@ def test_watch_neither_sends_nor_stores_private_text(url, home):
         ("queues", "retry", f"failing{COMMAND}", "--reason", PRIVATE, "--dry-run"),
     ],
 )
-def test_the_debug_log_has_no_private_text(url, words):
+def test_debug_log_has_no_private_text(url, words):
     log = debug_log(sturdis(*words, "--target", url, "--debug").stderr)
     assert "HMGET" in log
     assert "PRIVATE" not in log

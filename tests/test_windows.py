@@ -61,7 +61,7 @@ def url(server):
 
 
 @pytest.mark.slow
-def test_a_server_is_checked(server, tmp_path):
+def test_verify_works_without_posix_modules(server, tmp_path):
     run_on_windows(tmp_path, "verify", url(server), "--junit", "report.xml", status=(0, 1))
     assert "<testcase" in (tmp_path / "report.xml").read_text()
     assert "workers.none" in run_on_windows(tmp_path, "doctor", url(server), "--json", status=(1,))
@@ -86,7 +86,7 @@ def test_restores_from_undo_file_and_export(server, tmp_path):
 
 
 @pytest.mark.slow
-def test_one_watcher_holds_the_state(server, tmp_path):
+def test_only_one_watcher_can_lock_state(server, tmp_path):
     args = ("watch", url(server), "--every", "1s", "--state", "state", "--json")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen([*COMMAND, *args], cwd=tmp_path, **pipes) as first:
@@ -132,5 +132,5 @@ def test_other_commands_load_or_report_missing_requirement(tmp_path):
         ("$a\n", '"`$a$([char]0x000a)"'),
     ],
 )
-def test_a_word_is_quoted_for_powershell(word, written):
+def test_word_is_quoted_for_powershell(word, written):
     assert powershell_command("sturdis", word) == f"sturdis {written}"

@@ -57,7 +57,7 @@ def test_each_installer_is_recognized_by_its_directory(place, mark, command, ins
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["path", "relative", "module", "activated", "shadowed", "linked"])
-def test_a_suggested_command_runs_in_a_new_terminal(way, tmp_path):
+def test_suggested_command_runs_in_a_new_terminal(way, tmp_path):
     started = {
         "relative": [f"./{SCRIPTS.name}/sturdis"],
         "module": [sys.executable, "-m", "sturdis"],

@@ -59,7 +59,7 @@ def test_error_reply_is_printed_and_exits_1(up):
     assert cli(up, "nonsense").stdout.startswith("ERR unknown command")
 
 
-def test_words_that_look_like_options_belong_to_the_command(up):
+def test_option_like_arguments_are_passed_to_redis(up):
     assert cli(up, "--", "echo", "--json").stdout == "--json\n"
     assert cli(up, "echo", "--json").stdout == "--json\n"
     assert cli(up, "echo", "--", "-n").stdout == "-n\n"
@@ -111,7 +111,7 @@ def test_shutdown_counts_as_success(tmp_path):
         assert server.process.wait() == 0
 
 
-def test_a_database_is_chosen_by_the_address(up):
+def test_database_is_chosen_by_the_address(up):
     assert sturdis("cli", "--target", f"{up.url}/5", "set", "five", "5").returncode == 0
     assert cli(up, "exists", "five").stdout == "0\n"
     result = sturdis("cli", "--target", f"{up.url}/999", "ping")

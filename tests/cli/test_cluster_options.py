@@ -72,7 +72,7 @@ def test_reports_unreachable_api_server(tmp_path):
         assert error_code(result) == "cluster.unreachable"
 
 
-def test_a_kubeconfig_may_come_through_a_pipe(tmp_path):
+def test_kubeconfig_may_come_through_a_pipe(tmp_path):
     pipe = tmp_path / "config"
     os.mkfifo(pipe)
     writing = threading.Thread(target=pipe.write_text, args=(GONE,))

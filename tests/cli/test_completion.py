@@ -109,7 +109,7 @@ def run_shell(*command):
 
 @pytest.mark.slow
 @pytest.mark.tier("new-bash")
-def test_the_script_works_in_bash():
+def test_script_works_in_bash():
     script = (
         'eval "$(sturdis completion bash 2>/dev/null)"; COMP_WORDS=(sturdis queues ret);'
         'COMP_CWORD=2; _sturdis_completion sturdis; echo "${COMPREPLY[@]}"'
@@ -118,14 +118,14 @@ def test_the_script_works_in_bash():
 
 
 @pytest.mark.slow
-def test_the_script_works_in_fish():
+def test_script_works_in_fish():
     script = "sturdis completion fish | source; complete --do-complete 'sturdis queues ret'"
     offered_lines = run_shell(tiers.program("fish"), "--no-config", "-c", script).splitlines()
     assert [line.partition("\t")[0] for line in offered_lines] == ["retry"]
 
 
 @pytest.mark.slow
-def test_the_script_works_in_zsh():
+def test_script_works_in_zsh():
     # zsh completes only in its line editor, so a stand-in for `_describe` prints the candidates.
     script = (
         'autoload -U compinit; compinit -u -D; eval "$(sturdis completion zsh)";'

@@ -117,7 +117,7 @@ def test_typed_commands_and_their_replies_are_not_logged(url, words):
 
 
 @pytest.mark.parametrize("login", [f"{MARKER}@", f":{MARKER}@", f"app:{MARKER} x/@y@", "app@"])
-def test_a_failed_login_is_logged_without_the_password(server, login):
+def test_failed_login_is_logged_without_the_password(server, login):
     server.call("CONFIG", "SET", "requirepass", "other")
     log = capture_debug_log(
         "queues", f"redis://{login}{LOOPBACK}:{server.port}", REDISCLI_AUTH=f"{MARKER}2"
@@ -193,7 +193,7 @@ def test_ignore_rules_and_a_loss_are_logged_by_watch_and_verify(server, url):
     assert "persistence.appendonly on the server: not counted, because an ignore rule" in log
 
 
-def test_a_retry_is_logged(server):
+def test_retry_is_logged(server):
     conn = ReconnectingConnection(Address(LOOPBACK, server.port))
     with captured_log() as lines:
         conn.call_all([("DBSIZE",)])
@@ -232,7 +232,7 @@ def test_without_the_option_logging_is_not_imported(words):
 
 
 @given(st.text())
-def test_a_name_cannot_add_a_line_or_control_the_terminal(name):
+def test_debug_log_escapes_newlines_and_control_characters(name):
     with captured_log() as lines:
         Logger("sturdis.test").debug("queue %s failed with %s", name, ValueError(MARKER))
     (line,) = lines

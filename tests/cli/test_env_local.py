@@ -21,7 +21,7 @@ from tests.support.servers import start_server
         ("REDIS_URL=redis://ours", "REDIS_URL=\nREDIS_HOST=mine", ".env.local", ""),
     ],
 )
-def test_the_local_file_wins(tmp_path, shared, local, source, url):
+def test_env_local_takes_precedence_over_env(tmp_path, shared, local, source, url):
     (tmp_path / ".env.local").write_text(local)
     if shared:
         (tmp_path / ".env").write_text(shared)
@@ -30,7 +30,7 @@ def test_the_local_file_wins(tmp_path, shared, local, source, url):
 
 
 @pytest.mark.pure
-def test_a_local_file_without_a_server_does_not_hide_the_projects_file(tmp_path):
+def test_local_file_without_a_server_does_not_hide_the_projects_file(tmp_path):
     (tmp_path / "package.json").touch()
     (tmp_path / ".env").write_text("REDIS_URL=redis://ours")
     (tmp_path / "web").mkdir()

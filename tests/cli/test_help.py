@@ -50,7 +50,7 @@ def run_cli(capsys, *args):
     return status, *capsys.readouterr()
 
 
-def test_the_overview_gives_every_command_one_line(capsys):
+def test_overview_gives_every_command_one_line(capsys):
     status, out, _err = run_cli(capsys, "--help")
     assert status == 0
     assert max(map(len, out.splitlines())) < 80
@@ -86,7 +86,7 @@ def test_options_listed_in_usage_file_exist():
         assert listed <= get_option_names(COMMANDS[f"sturdis {path}"]), path
 
 
-def test_a_command_that_asks_for_confirmation_is_marked():
+def test_command_that_asks_for_confirmation_is_marked():
     asking = {path for path, ctx in LEAVES.items() if "--yes" in get_option_names(ctx)}
     for path in asking - {"sturdis render"}:  # it only overwrites its own files
         assert re.search(r"[Cc]hanges?\s+data", LEAVES[path].get_help()), path
@@ -211,7 +211,7 @@ def test_subcommand_summaries_are_not_truncated():
 
 
 @pytest.mark.parametrize("page", REFERENCE["PAGES"])
-def test_the_reference_is_current(page):
+def test_command_reference_is_up_to_date(page):
     assert (ROOT / "docs" / page).read_text() == REFERENCE["regenerate_page"](page), (
         "run `make docs`"
     )

@@ -40,7 +40,7 @@ EXIT_CODES = {"verify": (0, 1, 3), "doctor": (0, 1, 3), "probe": (1,), "restore"
 
 @pytest.mark.pure
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_example_is_accepted(example):
+def test_help_example_parses(example):
     command = main.group
     ctx = None
     name = "sturdis"

@@ -28,7 +28,7 @@ def test_simultaneous_signals_count_once():
     assert events == [terminate, terminate, interrupt]
 
 
-def test_second_hangup_does_not_kill_the_server():
+def test_second_sighup_does_not_kill_server():
     events: list[StopRequested] = []
     moments = iter([10.0, 11.0])
     with host.handle_stop_signals(events.append, lambda: next(moments)):

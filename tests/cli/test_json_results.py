@@ -123,7 +123,7 @@ def delete_snapshots(site):
 
 
 @pytest.mark.parametrize("typed", CHANGES)
-def test_a_change_has_the_same_fields_if_nothing_changes(site, typed):
+def test_change_has_the_same_fields_if_nothing_changes(site, typed):
     add_jobs(site)
     if "repair" in typed:
         damage_queue(site)
@@ -136,7 +136,7 @@ def test_a_change_has_the_same_fields_if_nothing_changes(site, typed):
 
 
 @pytest.mark.parametrize("typed", SERVER_READS)
-def test_a_read_has_the_same_fields_for_an_empty_or_damaged_server(site, typed):
+def test_read_has_the_same_fields_for_an_empty_or_damaged_server(site, typed):
     results = [run(site, typed)]
     for change in (add_jobs, damage_queue):
         change(site)
@@ -157,7 +157,7 @@ def test_copy_and_repair_have_the_same_fields_for_intact_and_damaged_files(site)
 
 
 @pytest.mark.parametrize("site", [StreamEnv, ExportsEnv], indirect=True)
-def test_a_restore_has_the_same_fields_if_nothing_is_lost(site):
+def test_restore_has_the_same_fields_if_nothing_is_lost(site):
     for queue in ("mails", "orders", "reports"):
         with site.backed_up():
             site.plant(queue, 3)
@@ -171,7 +171,7 @@ def test_a_restore_has_the_same_fields_if_nothing_is_lost(site):
 
 
 @pytest.mark.parametrize("site", [StreamEnv, ExportsEnv], indirect=True)
-def test_an_unreadable_backup_is_never_reported_as_having_no_losses(site):
+def test_unreadable_backup_is_never_reported_as_having_no_losses(site):
     with site.backed_up():
         add_jobs(site)
     with site.backed_up():
@@ -186,7 +186,7 @@ def test_an_unreadable_backup_is_never_reported_as_having_no_losses(site):
         assert_same_fields([intact[typed], run(site, typed)], codes)
 
 
-def test_a_planned_restart_has_the_fields_of_a_report(site):
+def test_planned_restart_has_the_fields_of_a_report(site):
     with run_local_server("--data", str(site.folder / "data")) as local:
         report = run(site, f"verify {local.url}")
         plan = run(site, f"verify {local.url} --restart --dry-run")

@@ -39,7 +39,7 @@ def test_writes_junit_file_in_addition_to_json(tmp_path):
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["server", "v.xml"]
 
 
-def test_an_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
+def test_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
     path = tmp_path / "v.xml"
     path.write_text("<older/>")
     link = tmp_path / "link.xml"
@@ -51,7 +51,7 @@ def test_an_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
     assert link.is_symlink()
 
 
-def test_an_older_file_is_replaced_when_the_config_is_invalid(tmp_path):
+def test_older_file_is_replaced_when_the_config_is_invalid(tmp_path):
     path = tmp_path / "v.xml"
     path.write_text("<older/>")
     config = tmp_path / "invalid.yaml"
@@ -72,7 +72,7 @@ def test_does_not_write_through_a_planted_symlink(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["missing/v.xml", "", ".", "x\n" + "y" * 300])
-def test_unwritable_file_keeps_the_verdict(tmp_path, name):
+def test_unwritable_junit_file_does_not_change_verdict(tmp_path, name):
     with run_local_server("--ephemeral", "--server", "embedded"):
         result = sturdis("verify", "--junit", name, cwd=tmp_path)
         assert result.returncode == 15

@@ -56,7 +56,7 @@ def parse_suite(text: str) -> ET.Element:
 
 @pytest.mark.slow
 @given(FINDINGS)
-def test_any_report_is_well_formed_and_every_check_has_its_case(findings):
+def test_junit_report_is_valid_and_has_one_case_per_check(findings):
     suite = parse_suite(junit.render_report(Report("redis://h:1", findings)))
     expected_tags = {
         Verdict.FAIL: ["failure"],
@@ -79,7 +79,7 @@ def finding(verdict: Verdict) -> Finding:
     )
 
 
-def test_each_verdict_appears_in_its_case():
+def test_junit_case_contains_check_verdict():
     suite = parse_suite(
         junit.render_report(Report("unix:///r?db=1", [finding(verdict) for verdict in Verdict]))
     )

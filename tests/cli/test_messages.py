@@ -12,13 +12,13 @@ from tests.support.terminals import run_in_terminal
 
 @pytest.mark.pure
 @pytest.mark.parametrize("word", suggestions.QUEUE_SUBCOMMANDS)
-def test_a_queue_subcommand_is_suggested_with_its_group(word):
+def test_queue_subcommand_is_suggested_with_its_group(word):
     assert f"did you mean `queues {word}`?" in suggestions.mistyped_command_error(word, []).do
 
 
 @pytest.mark.pure
 @pytest.mark.parametrize("code", ["port.taken", "port.lost", "data.corrupt"])
-def test_a_taken_port_warns_about_jobs_on_the_other_server(code):
+def test_taken_port_warns_about_jobs_on_the_other_server(code):
     notice = MemberNotice("server-1", MemberFailed(code, "what", "why"))
     text = "\n".join(_format_notice_lines(notice))
     assert ("restart your clients, and check that server" in text) == code.startswith("port.")
@@ -36,7 +36,7 @@ print(_format_points_table([RestorePointInfo(columns=columns, values={})], with_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("width", [80, 100, 120])
-def test_the_times_of_a_backup_are_never_split(width):
+def test_backup_timestamps_are_not_wrapped_across_lines(width):
     times = ("2026-12-31T18:02:19.923Z", "2026-12-31T19:02:38.750Z")
     status, text = run_in_terminal([sys.executable, "-c", PRINT_POINTS, *times], columns=width)
     assert status == 0, text

@@ -101,7 +101,7 @@ def test_default_config_path_takes_precedence(source, command, clone):
     assert "apps/sturdis.yaml" not in result.stderr
 
 
-def test_a_chart_rendered_from_the_defaults_keeps_the_defaults(clone):
+def test_chart_rendered_from_the_defaults_keeps_the_defaults(clone):
     assert run(clone, "render", "--helm").returncode == 0
     result = run(clone, "apply")
     assert result.returncode == CLUSTER_ERROR

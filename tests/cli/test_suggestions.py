@@ -38,7 +38,7 @@ def generate_typos(word, seed):
 @pytest.mark.pure
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize("line", ["{} mails", f"{{}} --target {URL}", f"{URL} {{}}", f"{{}} {URL}"])
-def test_a_typo_after_queues_suggests_the_subcommand(capsys, task, line):
+def test_typo_after_queues_suggests_the_subcommand(capsys, task, line):
     for typo in {typo for seed in range(3) for typo in generate_typos(task, seed)} - set(TASKS):
         error = get_error(capsys, f"queues {line.format(typo)}")
         assert error["code"] == "usage"
@@ -46,7 +46,7 @@ def test_a_typo_after_queues_suggests_the_subcommand(capsys, task, line):
 
 
 @pytest.mark.pure
-def test_a_queue_after_queues_suggests_show_without_the_password(capsys):
+def test_queue_after_queues_suggests_show_without_the_password(capsys):
     error = get_error(capsys, "queues mails --target redis://app:secret@db:6380")
     assert error["do"].endswith("  sturdis queues show redis://app@db:6380 --password-file - mails")
     assert "secret" not in str(error)
@@ -64,7 +64,7 @@ def test_unresolvable_host_keeps_error_code_and_gets_suggestion(capsys):
 
 @pytest.mark.pure
 @pytest.mark.parametrize("word", ["localhost:1", "1"])
-def test_a_word_with_a_port_is_still_an_address(capsys, word):
+def test_argument_with_port_is_parsed_as_address(capsys, word):
     error = get_error(capsys, f"queues {word}")
     assert error["code"] == "target.unreachable"
     assert error["what"].endswith(" redis://localhost:1")
@@ -103,7 +103,7 @@ def test_connection_options_get_the_equivalent_url(capsys, line, suggested):
 @pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("path", [path for path in COMMANDS if path != "cli"])
-def test_an_option_that_changes_data_is_never_suggested(capsys, path):
+def test_option_that_changes_data_is_never_suggested(capsys, path):
     unsafe = {*load_usage_entries()[path].changing.split(), "--yes", "--no-export"}
     for option in ("--host", "--hostname", *(f"{name}x" for name in unsafe)):
         error = get_error(capsys, f"{path} {option}")

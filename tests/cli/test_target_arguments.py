@@ -75,7 +75,7 @@ def test_only_an_unambiguous_argument_is_the_target(verb, line, target, others):
     [f"--target {AT}", f"--target={AT}", "--db 1", "-h h", "-p 1", "-n 1", "--context c",
      "--env prod", "--json --spec s", "-n1", "-p6380"],
 )  # fmt: skip
-def test_options_that_name_a_server_are_refused_after_a_redis_command(option):
+def test_options_that_name_a_server_are_rejected_after_a_redis_command(option):
     with pytest.raises(UsageError, match="must come before the Redis command"):
         parse_args("cli", f"del key {option}")
 

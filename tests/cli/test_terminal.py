@@ -57,7 +57,7 @@ def test_doctor_shows_progress_and_wraps_its_report(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("columns", [50, 80])
-def test_a_bar_shows_the_rate_and_the_time_left_within_one_line(columns):
+def test_bar_shows_the_rate_and_the_time_left_within_one_line(columns):
     script = """
 listen()
 with progress.track_task(output, "Exporting") as show:
@@ -132,7 +132,7 @@ def test_help_has_colored_headings_only_on_a_terminal():
 
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(30))
-def test_a_table_fits_the_width_and_loses_no_character(seed):
+def test_table_fits_the_width_and_loses_no_character(seed):
     rng = random.Random(seed)  # noqa: S311
     is_right = [False, True, False]
 
@@ -147,7 +147,7 @@ def test_a_table_fits_the_width_and_loses_no_character(seed):
 
 
 @pytest.mark.pure
-def test_a_cell_cannot_add_a_row():
+def test_newline_in_table_cell_is_escaped():
     table = terminal.strip_styles(
         screen.format_table(["queue", "jobs"], [["a\nb", "7"]], right=["jobs"])
     )

@@ -19,7 +19,7 @@ FROM_GIT = {"url": "file:///clone", "vcs_info": {"vcs": "git", "commit_id": "012
     ("origin", "suffix"),
     [(json.dumps(FROM_GIT), " (commit 0123abc)"), ('{"dir_info": {}}', ""), ("[", "")],
 )
-def test_the_commit_is_added_to_a_build_from_git(origin, suffix, tmp_path):
+def test_commit_is_added_to_a_build_from_git(origin, suffix, tmp_path):
     installed = tmp_path / f"sturdis-{__version__}.dist-info"
     installed.mkdir()
     (installed / "METADATA").write_text(f"Name: sturdis\nVersion: {__version__}\n")

@@ -42,7 +42,7 @@ def test_accepts_name_in_any_alphabet(tmp_path, name):
 @pytest.mark.parametrize(
     "name", ["-x", "a\nb", "a\u202eb", "a\u2028b", "a\x85b", "$HOME", "<!here>"]
 )
-def test_refuses_controls_and_markup(tmp_path, name):
+def test_rejects_controls_and_markup(tmp_path, name):
     result, fits_schema = render_with_name(tmp_path, name)
     assert result.returncode == 2
     assert fits_schema is False

@@ -108,7 +108,7 @@ def test_all_volumes_grow_while_the_pods_keep_running(deployed):
 @pytest.mark.xdist_group("address")
 @pytest.mark.sentinels
 @pytest.mark.thorough
-def test_the_address_follows_the_master_and_no_job_is_lost(deployed, report_metrics):
+def test_service_follows_master_without_losing_jobs(deployed, report_metrics):
     client = PlainClient(deployed.cluster, deployed.namespace)
     client.start(SECRET)
     deployed.wait_for_sentinels()
@@ -244,7 +244,7 @@ def test_draining_node_triggers_planned_failover(cluster, namespace, tmp_path, r
 
 @pytest.mark.thorough
 @pytest.mark.timeout(1200)
-def test_a_rollout_changes_the_master_once(cluster, namespace, tmp_path, report_metrics):
+def test_rollout_changes_the_master_once(cluster, namespace, tmp_path, report_metrics):
     deployed = deploy(cluster, namespace, tmp_path)
     client = PlainClient(cluster, namespace)
     client.start(SECRET)

@@ -38,7 +38,7 @@ def test_apply_deploys_and_is_idempotent(applying):
     assert "Nothing to change" in applying.run().stderr  # and so nobody is asked
 
 
-def test_a_change_is_shown_rolls_the_pod_and_keeps_the_data(applying):
+def test_change_is_shown_rolls_the_pod_and_keeps_the_data(applying):
     applying.apply()
     applying.redis("set", "kept", "yes")
     pod = applying.get("pod", "redis-0")["metadata"]["uid"]
@@ -81,7 +81,7 @@ def test_manual_change_is_reported_and_reverted_on_confirmation(applying):
     assert service["spec"]["selector"] == {label: "redis-0"}
 
 
-def test_a_deployment_with_passwords_serves_and_shows_none(applying):
+def test_deployment_with_passwords_serves_and_shows_none(applying):
     applying.spec(access={"passwordSecret": "redis-access", "networkPolicy": True})
     missing = applying.refused()
     assert missing["code"] == "cluster.secret"
@@ -128,7 +128,7 @@ def test_next_apply_fixes_a_broken_change(applying):
     assert applying.redis("get", "kept") == "yes"
 
 
-def test_waiting_can_be_skipped(applying):
+def test_apply_can_skip_waiting_for_pod(applying):
     report = applying.apply(wait="0")
     assert not report["serves"]
     assert get_changes(report)["statefulset/redis"] == "create"

@@ -163,7 +163,7 @@ def test_apply_waits_while_service_has_no_endpoint(applying):
         )
 
 
-def test_ctrl_c_names_the_step_and_how_to_resume(applying):
+def test_ctrl_c_shows_step_and_how_to_resume(applying):
     deploy_manually(applying, size="2Gi", clusterIP="None")
     finalizers = json.dumps({"metadata": {"finalizers": ["example.com/kept"]}})
     applying.kubectl("patch", "service", "redis", f"--patch={finalizers}")
@@ -276,7 +276,7 @@ def test_manually_grown_claim_recreates_statefulset_and_keeps_the_pod(applying):
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
 
 
-def test_an_image_that_cannot_be_pulled_leaves_the_old_pod_running(applying):
+def test_image_that_cannot_be_pulled_leaves_the_old_pod_running(applying):
     deploy_manually(applying, size="2Gi")
     exporter = {"image": "127.0.0.1:1/missing:1"}
     applying.spec(storage={"size": "2Gi"}, monitoring={"exporter": exporter})

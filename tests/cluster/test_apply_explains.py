@@ -23,7 +23,7 @@ def get_not_serving_error(applying: ApplyRunner) -> dict[str, str]:
     return error
 
 
-def test_unprovisioned_claim_names_the_provisioner(applying):
+def test_unprovisioned_claim_shows_provisioner(applying):
     name = f"silent-{uuid.uuid4().hex[:8]}"
     silent = {
         "apiVersion": "storage.k8s.io/v1",
@@ -49,7 +49,7 @@ def test_pull_failure_quotes_the_registry(applying):
     assert "registry.invalid" in error["why"]
 
 
-def test_pod_that_fits_no_node_names_the_resource(applying):
+def test_pod_that_fits_no_node_shows_resource(applying):
     applying.spec(memory={"limit": "900Gi"}, storage={"size": "2Ti"})
     error = get_not_serving_error(applying)
     assert "Insufficient memory" in error["why"]

@@ -73,7 +73,7 @@ def test_rejects_untrusted_certificate(applying):
 
 
 @pytest.mark.usefixtures("machine")
-def test_names_missing_permission(applying):
+def test_reports_missing_permission(applying):
     error = applying.refused(context=LIMITED)
     assert error["code"] == "cluster.forbidden"
     assert "do not have permission to get" in error["what"]
@@ -171,7 +171,7 @@ def claim(applying: ApplyRunner, size: str, storage_class: str = "longhorn-repli
         ("1Gi", "other", "class: other"),
     ],
 )
-def test_a_claim_of_another_size_or_class_is_refused(applying, size, storage_class, do):
+def test_claim_of_another_size_or_class_is_rejected(applying, size, storage_class, do):
     claim(applying, size, storage_class)
     error = applying.refused()
     assert error["code"] == "cluster.claim"

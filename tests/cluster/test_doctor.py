@@ -66,7 +66,7 @@ def fill_keys(deployed: RunningDeployment, count: int, size: int) -> None:
     redis(deployed, "eval", FILL, "0", str(count), str(size))
 
 
-def test_nothing_is_wrong_with_a_healthy_deployment(running):
+def test_healthy_deployment_has_no_findings(running):
     report = doctor(running)
     assert report.ids == set(), report.output
     assert report.unseen == (), report.output

@@ -34,7 +34,7 @@ def wait_for_reasons(deployed: RunningDeployment, *reasons: str) -> None:
         deployed.kubectl("wait", f"pod/{POD}", condition, "--timeout=120s")
 
 
-def test_unprovisioned_claim_names_its_class(cluster, tmp_path):
+def test_unprovisioned_claim_shows_class(cluster, tmp_path):
     name = f"silent-{uuid.uuid4().hex[:8]}"
     cluster.apply(
         {
@@ -137,7 +137,7 @@ def test_reports_exceeded_startup_timeout(cluster, tmp_path):
         assert "pod.crash" not in report.ids
 
 
-def test_pod_that_fits_no_node_names_the_resource(cluster, tmp_path):
+def test_pod_that_fits_no_node_shows_resource(cluster, tmp_path):
     with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         patch_container(
             deployment,

@@ -75,7 +75,7 @@ def test_each_environment_gets_its_volume_size(environment, environments):
 
 
 @pytest.mark.thorough
-def test_nothing_drifts_over_a_minute_of_comparisons(environments):
+def test_argo_cd_reports_no_drift_for_one_minute(environments):
     for (
         deployment
     ) in environments.values():  # a test that runs alone may just have removed their kinds
@@ -209,7 +209,7 @@ def test_deleting_application_keeps_its_resources(base):
 
 
 @pytest.mark.thorough
-def test_a_deletion_that_cascades_leaves_namespace_and_data(base):
+def test_cascading_deletion_keeps_namespace_and_data(base):
     base.write("cascaded")
     base.application.kubectl("patch", "application", "redis", "--type=merge", "--patch", CASCADE)
     base.application.kubectl("delete", "application", "redis", WAIT)

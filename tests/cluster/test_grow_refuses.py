@@ -76,7 +76,7 @@ def test_rejects_smaller_size_other_class_and_exceeded_quota(growing):
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
-def test_names_missing_permission(growing):
+def test_reports_missing_permission(growing):
     monitoring = {"serviceMonitor": False, "rules": False}
     growing.sized("1Gi", monitoring=monitoring)
     growing.apply()

@@ -69,7 +69,7 @@ def test_merges_files_and_first_definition_wins(cluster, parts, tmp_path):
 
 
 @pytest.mark.parametrize("version", ["v1", "v1beta1"])
-def test_a_login_helper_is_run_for_a_token(cluster, parts, tmp_path, version):
+def test_login_helper_is_run_for_a_token(cluster, parts, tmp_path, version):
     (user,) = (entry for entry in parts["users"] if entry["name"] != LIMITED)
     token = user["user"].get("token")
     if token is None:

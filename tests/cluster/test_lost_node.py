@@ -73,7 +73,7 @@ def test_plain_client_resumes_within_two_minutes_without_loss(
 
 
 @pytest.mark.thorough
-def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
+def test_partitioned_node_loses_jobs_of_local_clients(
     cluster, machine, namespace, tmp_path, report_metrics
 ):
     """A client beside the old server goes on adding jobs, which the new server never reads."""

@@ -18,7 +18,7 @@ GONE = "--timeout=60s"
 
 
 @pytest.mark.xdist_group("crashes")  # no node is crashed meanwhile
-def test_the_nodes_are_ready(cluster):
+def test_nodes_are_ready(cluster):
     cluster.kubectl("wait", "nodes", "--all", "--for=condition=Ready", "--timeout=90s")
     nodes = cluster.get("nodes")["items"]
     assert [node["metadata"]["name"] for node in nodes] == [node.name for node in NODES]
@@ -73,7 +73,7 @@ def test_reads_shell_less_exporter_through_the_api_server(cluster, namespace):
     assert shell.returncode != 0
 
 
-def test_the_node_image_adds_a_job_with_bullmq(cluster, namespace):
+def test_node_image_adds_a_job_with_bullmq(cluster, namespace):
     script = (
         "const {Queue} = require('bullmq');"
         "const queue = new Queue('q', {connection: {host: '127.0.0.1', port: 6379}});"
@@ -96,7 +96,7 @@ def test_exec_returns_status_and_logs_return_output(cluster, namespace):
     assert cluster.kubectl("logs", "-n", namespace, "client") == "said\n"
 
 
-def test_a_forwarded_port_answers(cluster, namespace):
+def test_port_forward_works(cluster, namespace):
     cluster.apply(pods.pod("server", pods.container("redis", REDIS)), namespace=namespace)
     cluster.wait_ready(namespace, "server")
     forward = [
@@ -113,7 +113,7 @@ def test_a_forwarded_port_answers(cluster, namespace):
             process.terminate()
 
 
-def test_a_claim_is_bound_and_grows_under_a_running_pod(cluster, namespace):
+def test_claim_is_bound_and_grows_under_a_running_pod(cluster, namespace):
     cluster.apply(
         pods.stateful_redis("redis", REDIS, "1Gi"), pods.service("redis", 6379), namespace=namespace
     )
@@ -126,7 +126,7 @@ def test_a_claim_is_bound_and_grows_under_a_running_pod(cluster, namespace):
     assert cluster.get("pv", volume)["spec"]["capacity"]["storage"] == "2Gi"
 
 
-def test_a_claim_does_not_shrink(cluster, namespace):
+def test_claim_does_not_shrink(cluster, namespace):
     cluster.apply(pods.claim("data", "2Gi"), namespace=namespace)
     bound = "--for=jsonpath={.status.phase}=Bound"
     cluster.kubectl("wait", "-n", namespace, "pvc/data", bound, GONE)
@@ -136,7 +136,7 @@ def test_a_claim_does_not_shrink(cluster, namespace):
 
 
 @pytest.mark.parametrize("policy", ["Delete", "Retain"])
-def test_a_volume_outlives_its_claim_if_its_policy_says_so(cluster, namespace, policy):
+def test_retained_volume_survives_claim_deletion(cluster, namespace, policy):
     cluster.apply(pods.claim("data", "1Gi"), namespace=namespace)
     bound = "--for=jsonpath={.status.phase}=Bound"
     cluster.kubectl("wait", "-n", namespace, "pvc/data", bound, GONE)
@@ -169,7 +169,7 @@ def test_restricted_pod_security_rejects_root_pod(cluster, namespace):
     cluster.apply(pods.client(), namespace=namespace)
 
 
-def test_a_pod_over_its_memory_limit_is_killed(cluster, namespace):
+def test_pod_over_its_memory_limit_is_killed(cluster, namespace):
     server = pods.container("redis", REDIS, resources={"limits": {"memory": "64Mi"}})
     cluster.apply(pods.pod("eater", server), namespace=namespace)
     cluster.wait_ready(namespace, "eater")

@@ -19,7 +19,7 @@ def cluster(cluster: Cluster) -> Cluster:
 
 
 @pytest.mark.thorough
-def test_a_pod_moves_with_its_data_once_its_crashed_node_is_tainted(cluster, namespace, machine):
+def test_pod_moves_with_its_data_once_its_crashed_node_is_tainted(cluster, namespace, machine):
     node = start_redis_with_key(cluster, namespace)
     machine.crash(node)
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready=Unknown", GONE)

@@ -285,7 +285,7 @@ def test_moves_clients_of_a_node_with_a_slow_kube_proxy(
 
 
 @pytest.mark.thorough
-def test_advice_to_empty_the_old_server_names_its_pod(hand_written):
+def test_advice_to_empty_the_old_server_shows_pod(hand_written):
     applying = hand_written.applying
     headless = pods.service("queue-headless", 6379)
     headless["spec"]["selector"] = {"app": "queue"}

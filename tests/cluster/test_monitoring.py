@@ -86,7 +86,7 @@ def test_prometheus_accepts_the_operators_rule_files(deployed, server):
     ]
 
 
-def test_the_pod_is_scraped_every_30_s_under_the_deployments_name(deployed, server):
+def test_pod_is_scraped_every_30_s_under_the_deployments_name(deployed, server):
     (up,) = server.query(f'up{{namespace="{deployed.namespace}", job="redis"}}')
     assert up["metric"]["instance"] == POD
     assert up["value"][1] == "1"

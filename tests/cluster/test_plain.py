@@ -42,7 +42,7 @@ def test_both_changes_of_profile_keep_every_job_under_load(
 
 @pytest.mark.usefixtures("machine")  # whose namespaces select only two of the four nodes
 @pytest.mark.thorough
-def test_a_pending_proxy_is_explained_and_the_server_still_serves(cluster, namespace, tmp_path):
+def test_pending_proxy_is_explained_and_the_server_still_serves(cluster, namespace, tmp_path):
     applying = ApplyRunner(cluster, namespace, tmp_path)
     deployed = RunningDeployment(cluster, namespace, applying.spec(profile="plain"))
     applying.apply()

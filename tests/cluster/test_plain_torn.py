@@ -29,7 +29,7 @@ def tear_and_go_on(applying):
     assert applying.redis("mget", "half", "later") == "1\n1"
 
 
-def test_a_torn_write_does_no_harm_with_a_password_and_tls(cluster, namespace, tmp_path):
+def test_recovers_from_torn_write_with_password_and_tls(cluster, namespace, tmp_path):
     applying = ApplyRunner(cluster, namespace, tmp_path)
     certificate, key = Authority(tmp_path / "authority").certificate("server", "localhost")
     applying.kubectl("create", "secret", "tls", "tls", f"--cert={certificate}", f"--key={key}")

@@ -60,7 +60,7 @@ def get_address(forward: PortForward) -> Address:
     return Address("", path=forward.path)
 
 
-def test_a_forwarded_port_carries_every_byte_both_ways(forward):
+def test_port_forward_transfers_all_bytes_in_both_directions(forward):
     payload = os.urandom(16 * MEBI)
     with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
         assert conn.call("SET", "large", payload) == b"OK"
@@ -69,7 +69,7 @@ def test_a_forwarded_port_carries_every_byte_both_ways(forward):
     assert hashlib.sha256(held).digest() == hashlib.sha256(payload).digest()
 
 
-def test_many_connections_are_carried_at_once(forward):
+def test_port_forward_handles_concurrent_connections(forward):
     replies: list[str] = []
 
     def ask(number: int) -> None:
@@ -128,7 +128,7 @@ def test_close_ends_connections_and_cleans_up(api, server):
     assert not Path(forward.path).parent.exists()
 
 
-def test_a_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
+def test_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
     with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
         conn.call("SET", "mine", "1")
     cluster.kubectl("delete", "pod", "server", "-n", server.namespace)
@@ -143,7 +143,7 @@ def test_a_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
         assert conn.call("GET", "mine") is None
 
 
-def test_closed_port_is_refused_with_a_reason(api, server):
+def test_closed_port_is_rejected_with_a_reason(api, server):
     with PortForward(api, server, 1) as forward:
         with socket.socket(socket.AF_UNIX) as nobody:
             nobody.connect(forward.path)

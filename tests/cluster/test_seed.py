@@ -56,7 +56,7 @@ def test_server_has_documented_settings(name, value, shell):
     assert shell(f"{REDIS_CLI} CONFIG GET {name}").split() == [name, value]
 
 
-def test_the_metrics_say_that_redis_is_up(shell):
+def test_metrics_report_redis_up(shell):
     raw = "/api/v1/namespaces/redis/pods/redis-0:9121/proxy/metrics"
     assert shell(f"kubectl get --raw {raw} | grep '^redis_up '") == "redis_up 1\n"
 
@@ -76,7 +76,7 @@ def test_wget_reads_the_metrics_in_the_exporters_container(shell):
     assert "\nredis_up 1\n" in shell(wget)
 
 
-def test_data_outlives_its_pod(shell):
+def test_data_survives_pod_deletion(shell):
     assert shell(f'{REDIS_CLI} SET persist "test data"') == "OK\n"
     shell("kubectl delete pod -n redis redis-0")
     shell("kubectl wait --for=create pod -n redis redis-0 --timeout=60s")

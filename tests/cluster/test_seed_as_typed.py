@@ -169,7 +169,7 @@ def assert_sturdis_finds_the_spec(folder: Path, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("profile", ["plain", "full"])
-def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path, profile):
+def test_documented_commands_and_connection_work_verbatim(cluster, tmp_path, profile):
     repository = gitops.create_repository(tmp_path)
     shell = Shell(cluster)
     commit = push_fork(repository, profile)

@@ -58,7 +58,7 @@ def guarded(
         yield deployment
 
 
-def test_a_healthy_deployment_passes_every_check(running):
+def test_healthy_deployment_passes_every_check(running):
     report = running.verify()
     assert report.status == 0, report.checks
     assert report.not_passed == OPEN, report.checks

@@ -55,7 +55,7 @@ def test_checks_blocked_by_a_wrong_password_name_the_pod(guarded):
     assert "unix:" not in json.dumps(report.checks)
 
 
-def test_rejection_blames_the_given_password(guarded, tmp_path):
+def test_login_error_points_to_given_password(guarded, tmp_path):
     file = tmp_path / "password"
     file.write_text("wrong")
     file.chmod(0o600)

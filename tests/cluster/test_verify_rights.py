@@ -31,7 +31,7 @@ def guarded(
         yield deployment
 
 
-def test_names_missing_permission_to_read_the_pod(guarded):
+def test_reports_missing_permission_to_read_the_pod(guarded):
     result = guarded.sturdis("verify", context=LIMITED)
     assert result.returncode == 18
     assert error_code(result) == "cluster.forbidden"

@@ -10,7 +10,7 @@ from tests.support.moves import migrate, two_servers
 from tests.support.servers import LOOPBACK
 
 
-def test_an_orphan_with_a_fractional_delay_is_delayed():
+def test_orphan_with_a_fractional_delay_is_delayed():
     fields = (b"1000", b"5000.25", None, None, None, None)
     state = infer_state_from_hash(fields, waits=False, has_priorities=False)
     assert state == (b"delayed", b"%d" % (6000 << 12))
@@ -18,7 +18,7 @@ def test_an_orphan_with_a_fractional_delay_is_delayed():
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_a_dry_run_does_not_leave_a_library_with_a_quoted_name(tmp_path):
+def test_dry_run_does_not_leave_a_library_with_a_quoted_name(tmp_path):
     code = """#!lua name="mails"\nredis.register_function('f', function() return 1 end)"""
     with two_servers(tmp_path) as (old, new):
         assert old.call("FUNCTION", "LOAD", code) == b"mails"
@@ -28,7 +28,7 @@ def test_a_dry_run_does_not_leave_a_library_with_a_quoted_name(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_copy_can_be_cancelled_before_it_overwrites_a_key(tmp_path):
+def test_copy_can_be_cancelled_before_it_overwrites_a_key(tmp_path):
     def cancel(count):
         raise FileExistsError(count)
 

@@ -57,7 +57,7 @@ def test_zero_failures_match_closed_form_and_rule_of_three(trials):
 
 @pytest.mark.slow
 @given(st.integers(1, 300), st.data())
-def test_trials_tighten_the_bound_and_failures_widen_it(trials, data):
+def test_confidence_bound_shrinks_with_trials_and_grows_with_failures(trials, data):
     seen = data.draw(st.integers(0, trials - 1))
     bound = tables.upper_bound(seen, trials)
     assert seen / trials < bound <= 1

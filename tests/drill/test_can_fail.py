@@ -44,7 +44,7 @@ def get_verdict(scenario: Scenario, result: RunResult, left: drills.Drill | None
 
 
 @pytest.mark.parametrize(("scenario", "name"), FIGURES)
-def test_unexpected_figure_fails_the_drill(scenario, name):
+def test_unexpected_metric_value_fails_drill(scenario, name):
     expected = scenario.expect.figures
     fine: dict[str, float | None] = {
         metric: pick_passing_value(what) for metric, what in expected.items()
@@ -120,7 +120,7 @@ def find_counted_metrics(of: type) -> Iterator[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "name"), FIGURES)
-def test_every_expected_figure_is_counted(scenario, name):
+def test_every_expected_metric_is_counted(scenario, name):
     assert name in get_fault_metrics(scenario) | get_ledger_metrics()
 
 
@@ -128,7 +128,7 @@ def test_every_expected_figure_is_counted(scenario, name):
 @pytest.mark.parametrize(
     "scenario", [drill for drill in DRILLS if drill.load], ids=lambda drill: drill.name
 )
-def test_fault_and_ledger_figures_have_distinct_names(scenario):
+def test_fault_and_ledger_metrics_have_distinct_names(scenario):
     assert not get_fault_metrics(scenario) & get_ledger_metrics(), (
         "the ledger's would be judged instead"
     )
@@ -148,7 +148,7 @@ def get_ledger_metrics() -> set[str]:
     return set(ledger.compute_metrics(build_ledger(left.events, left.survey), left.events))
 
 
-def test_figure_that_is_only_initialised_is_not_counted():
+def test_metric_that_is_never_incremented_is_not_counted():
     assert {"untold", "unmet"} <= {*find_counted_metrics(files.BitFlipFault)}
     assert "unmet" not in {*find_counted_metrics(files.NulTailFault)} | {
         *find_counted_metrics(files.TornWriteFault)

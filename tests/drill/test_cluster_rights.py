@@ -40,7 +40,7 @@ def test_each_drill_requests_only_needed_permissions(fault, load, more):
     assert get_required_permissions(scenario, Spec()) == LOOK | more
 
 
-def test_a_password_is_read_only_where_there_is_one():
+def test_requests_secret_permission_only_if_password_is_set():
     spec = Spec(access=Access(password_secret="a-secret"))
     scenario = msgspec.structs.replace(SCENARIO, load=None, fault=KillOptions())
     assert get_required_permissions(scenario, spec) == LOOK | {"get secrets"}

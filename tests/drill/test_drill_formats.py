@@ -43,7 +43,7 @@ def test_every_record_of_a_run_has_version_1():
 
 
 @pytest.mark.parametrize("pattern", REPORTED)
-def test_a_newer_run_is_refused_and_the_others_are_still_reported(pattern):
+def test_newer_run_is_rejected_and_the_others_are_still_reported(pattern):
     older = stored_run("01")
     newer = stored_run("02")
     path = next(newer.glob(pattern))
@@ -55,7 +55,7 @@ def test_a_newer_run_is_refused_and_the_others_are_still_reported(pattern):
     assert run.report_drill(older.name).account
 
 
-def test_a_newer_run_is_never_pruned():
+def test_newer_run_is_never_pruned():
     newer = [stored_run(f"0{number}") for number in range(4)]
     for folder, pattern in zip(newer, REPORTED, strict=False):
         next(folder.glob(pattern)).write_bytes(NEWER)

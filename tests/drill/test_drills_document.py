@@ -53,13 +53,13 @@ def test_each_fault_is_listed_with_its_options():
     }
 
 
-def test_each_ledger_figure_is_documented():
+def test_each_ledger_metric_is_documented():
     left = drills.make_drill(*drills.acknowledged("a"), drills.done("a"))
     for name in ledger.compute_metrics(build_ledger(left.events, left.survey), left.events):
         assert f"`{name}`" in get_section("Figures")
 
 
-def test_each_ability_is_listed():
+def test_each_capability_is_documented():
     (row,) = re.findall(r"(?m)^\| `needs` \| (.*)$", TEXT)
     assert sorted(re.findall(r"`(.*?)`", row)) == sorted(ability.value for ability in Capability)
 

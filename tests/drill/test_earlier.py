@@ -19,7 +19,7 @@ from tests.support.drill_runs import EARLIER
 pytestmark = pytest.mark.pure
 
 
-def test_an_earlier_run_is_reported_with_its_figures():
+def test_reports_metrics_of_run_from_earlier_release():
     drill_report = run.report_drill(str(EARLIER / "run"))
     assert drill_report.run.verdict is Verdict.PASS
     assert drill_report.account
@@ -47,7 +47,7 @@ def test_each_step_of_an_earlier_journal_can_be_undone():
     }
 
 
-def test_pass_shows_its_loss_and_omits_expected_figures():
+def test_passing_report_shows_losses_and_omits_expected_metrics():
     stored = run.report_drill(str(EARLIER / "run")).run
     (met,) = evaluate_metrics({"kills": 1}, {"kills": MetricExpectation(at_least=1)})
     stored = replace(stored, reasons=(*stored.reasons, StoredReason(*met, is_metric=True)))

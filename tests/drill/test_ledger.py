@@ -125,7 +125,7 @@ def test_outcome_of_unprocessed_job_comes_from_redis_state(state, reason, fate, 
     assert entry.detail == detail
 
 
-def test_runnable_copy_of_a_job_wins():
+def test_prefers_runnable_copy_of_duplicated_job():
     copies = ScannedJob("a", "1", JobState.ORPHAN), ScannedJob("a", "2", JobState.WAIT)
     assert account(make_drill(*acknowledged("a"), *copies)).outcome_counts == {
         JobOutcome.PENDING: 1

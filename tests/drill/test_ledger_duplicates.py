@@ -43,7 +43,7 @@ ONCE = started("a", 20)
         ),
     ],
 )
-def test_duplicate_start_has_a_cause(again, causes):
+def test_attributes_cause_to_duplicate_job_start(again, causes):
     left = make_drill(*acknowledged("a"), ONCE, *again)
     assert ledger.build_ledger(left.events, left.survey).duplicates == Counter(causes)
 

@@ -64,7 +64,7 @@ def test_merges_logs_of_all_writers(tmp_path):
     assert set(load_log.read_events(tmp_path)) == {make_ack(1), make_ack(2)}
 
 
-def test_a_log_longer_than_a_chunk_is_read_whole(tmp_path):
+def test_log_longer_than_a_chunk_is_read_whole(tmp_path):
     entries: list[Event] = [make_ack(number, "u" * 1000) for number in range(CHUNK_BYTES // 500)]
     path = write(tmp_path, "one", entries)
     assert path.stat().st_size > 2 * CHUNK_BYTES

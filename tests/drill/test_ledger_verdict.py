@@ -80,7 +80,7 @@ def test_passes_with_a_count_when_all_jobs_are_processed():
         (2001, None, None, None, Verdict.FAIL),
     ],
 )
-def test_loss_is_judged_by_age_and_fsyncs(age, delayed, pending, longest_fsync, expected):
+def test_loss_verdict_depends_on_job_age_and_fsyncs(age, delayed, pending, longest_fsync, expected):
     kill = killed(1, 10_000, delayed=delayed, pending=pending)
     timing = DrillTiming(2000, 1000, longest_fsync)
     judgement = judge(*make_lost_job(10_000 - age), *kill, timing=timing)
@@ -88,14 +88,14 @@ def test_loss_is_judged_by_age_and_fsyncs(age, delayed, pending, longest_fsync, 
     assert "1 acknowledged job was lost" in judgement.reasons[0]
 
 
-def test_a_loss_belongs_to_the_first_kill_after_it():
+def test_loss_is_attributed_to_next_kill():
     fine = killed(1, 10_000)
     slow = killed(2, 12_000, pending=True)
     assert judge(*make_lost_job(9_900), *fine, *slow).verdict is Verdict.FAIL
     assert judge(*make_lost_job(11_900), *fine, *slow).verdict is Verdict.PASS
 
 
-def test_a_loss_belongs_to_the_first_kill_after_the_job_was_last_seen():
+def test_loss_is_attributed_to_first_kill_after_job_was_last_seen():
     slow = killed(1, 10_000, pending=True)
     fine = killed(2, 12_000)
     assert judge(*make_lost_job(9_900), *slow, *fine).verdict is Verdict.PASS
@@ -106,14 +106,14 @@ def test_a_loss_belongs_to_the_first_kill_after_the_job_was_last_seen():
     )
 
 
-def test_reply_during_downtime_belongs_to_the_previous_kill():
+def test_reply_during_downtime_is_attributed_to_previous_kill():
     slow = killed(1, 10_000, pending=True)
     fine = killed(2, 90_000)
     assert judge(*make_lost_job(10_050), *slow, *fine).verdict is Verdict.PASS
     assert judge(*make_lost_job(10_150), *slow, *fine).verdict is Verdict.FAIL
 
 
-def test_a_loss_without_a_kill_after_it_is_never_excused():
+def test_loss_without_a_kill_after_it_is_never_excused():
     assert judge(*killed(1, 1000, delayed=9), *make_lost_job(5000)).verdict is Verdict.FAIL
     assert judge(*make_lost_job(5000)).verdict is Verdict.FAIL
 
@@ -181,7 +181,7 @@ def test_final_redis_state_is_reported_and_judged(found, expected):
     assert judgement.reasons[0].startswith("1 ")
 
 
-def test_jobs_out_of_order_fail():
+def test_out_of_order_jobs_fail_the_drill():
     parent = AddAttempted(9, "child", "queue", "child", parent="fine")
     assert judge(parent, started("fine", 20)).verdict is Verdict.FAIL
     early = AddAttempted(at=10, uuid="early", queue="queue", kind="delayed", delay=500)

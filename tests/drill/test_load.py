@@ -145,7 +145,7 @@ def test_planned_retries_are_not_duplicates(language, server, address, tmp_path)
 
 @pytest.mark.slow
 @languages
-def test_oom_rejection_is_definite_and_stores_nothing(language, server, address, tmp_path):
+def test_add_rejected_with_oom_stores_nothing(language, server, address, tmp_path):
     log = tmp_path / "log"
     server.call("CONFIG", "SET", "maxmemory", "1")
     with load(server, log, language, mix=(JobKind.PLAIN,), workers=0) as adds:
@@ -243,7 +243,7 @@ def test_load_exits_when_its_parent_dies(language, server, tmp_path):
 @pytest.mark.slow
 @languages
 @pytest.mark.tier("redis-server")
-def test_a_load_reaches_a_server_over_tls(language, tmp_path):
+def test_load_reaches_a_server_over_tls(language, tmp_path):
     log = tmp_path / "log"
     authority = Authority(tmp_path / "ca")
     files = authority.certificate("server", LOOPBACK)
@@ -255,7 +255,7 @@ def test_a_load_reaches_a_server_over_tls(language, tmp_path):
 
 @pytest.mark.slow
 @languages
-def test_a_load_reaches_a_server_at_a_socket(language, tmp_path):
+def test_load_reaches_a_server_at_a_socket(language, tmp_path):
     log = tmp_path / "log"
     with (
         socket_path("socket") as socket,
@@ -283,7 +283,7 @@ def test_password_stays_out_of_logs_and_arguments(language, server, tmp_path):
 
 @pytest.mark.slow
 @languages
-def test_a_load_that_cannot_write_its_log_says_why(language, server, tmp_path):
+def test_load_that_cannot_write_its_log_says_why(language, server, tmp_path):
     log = tmp_path / "log"
     log.mkdir()
     (log / f"{language}{load_log.EVENT_LOG_SUFFIX}").touch()

@@ -152,7 +152,7 @@ def test_unwritten_job_is_lost_to_the_kill_even_if_a_worker_continues():
     assert judge(*make_lost_job(9_600), *kill(), late).verdict is Verdict.FAIL
 
 
-def test_job_that_survived_one_kill_was_not_buffered():
+def test_job_that_survived_a_kill_is_not_treated_as_unwritten():
     """Whatever mended the files in between took it."""
     second_kill = kill("lost", at=AT + 1_000, number=2)
     assert judge(*make_lost_job(AT - 10), *kill(), *second_kill).verdict is Verdict.FAIL
@@ -218,16 +218,16 @@ def test_reports_loss_caused_by_id_reuse():
 
 
 @pytest.mark.parametrize("went_on_at", [None, 9_700])
-def test_id_reuse_excuses_nothing_without_a_surviving_worker(went_on_at):
+def test_id_reuse_explains_loss_only_with_surviving_worker(went_on_at):
     assert judge(*make_reused_id_events(went_on_at=went_on_at)).verdict is Verdict.FAIL
 
 
-def test_id_reuse_stays_the_cause_after_another_kill():
+def test_loss_is_still_attributed_to_id_reuse_after_another_kill():
     parts = (*make_reused_id_events(went_on_at=SERVED + 120), *kill(at=50_000, number=2))
     assert judge(*parts).verdict is Verdict.PASS
 
 
-def test_id_reuse_after_a_lost_volume_excuses_nothing():
+def test_id_reuse_after_volume_loss_does_not_explain_loss():
     before = [
         event
         for number in range(1, 21)

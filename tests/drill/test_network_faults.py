@@ -116,7 +116,7 @@ def ask(address, stop):
 
 
 @pytest.mark.tier("firewall")
-def test_journal_alone_undoes_packet_dropping(tmp_path):
+def test_undo_journal_removes_packet_drop_rules(tmp_path):
     with start_rig(tmp_path / "one", RigConfig(server="embedded")) as rig:
         journal = Journal(tmp_path)
         wall = Firewall(rig.address.port, journal)
@@ -195,7 +195,7 @@ def test_connection_storm_is_rejected_and_existing_clients_continue(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(("in_storm", "unserved"), [(True, 0), (False, 1)])
 @pytest.mark.tier("prlimit")
-def test_counts_storm_that_starves_existing_clients(tmp_path, in_storm, unserved):
+def test_detects_connection_storm_starving_existing_clients(tmp_path, in_storm, unserved):
     storm = ClientStorm(files=64, more=5, seconds=0.2)
     with faulty(tmp_path, storm, "embedded") as fault:
         with LedgerLog(tmp_path, "load") as log:

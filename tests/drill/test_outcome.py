@@ -86,7 +86,7 @@ def test_id_reuse_losses_must_be_allowed_or_expected():
     ("figures", "verdict"),
     [({"kills": 3.0}, Verdict.PASS), ({"kills": 2.0}, Verdict.FAIL), ({}, Verdict.UNKNOWN)],
 )
-def test_expected_figures_affect_the_verdict(figures, verdict):
+def test_expected_metrics_affect_verdict(figures, verdict):
     expected = PassCriteria(figures={"kills": MetricExpectation(equals=3)})
     assert conclude_drill(expected=expected, figures=figures).verdict is verdict
 
@@ -101,7 +101,7 @@ def test_drill_can_assert_ledger_counts():
     assert conclude_drill(expected=expected).verdict is Verdict.PASS
 
 
-def test_aborted_run_is_judged_by_its_error_and_not_its_figures():
+def test_verdict_of_aborted_run_comes_from_its_error():
     expected = PassCriteria(figures={"kills": MetricExpectation(equals=3)})
     reasons = ((Verdict.FAIL, "after fault 1: it did not serve"),)
     outcome = conclude_drill(expected=expected, figures={"kills": 1.0}, found=reasons)
@@ -109,7 +109,7 @@ def test_aborted_run_is_judged_by_its_error_and_not_its_figures():
     assert outcome.figures == {"kills": 1.0}
 
 
-def test_the_worst_reason_comes_first():
+def test_sorts_failure_reasons_by_severity():
     expected = PassCriteria(
         figures={"b": MetricExpectation(equals=1), "a": MetricExpectation(equals=1)}
     )

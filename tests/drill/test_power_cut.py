@@ -13,7 +13,7 @@ rolls = st.tuples(*[st.floats(0, 1, exclude_max=True)] * 3)
 
 
 @given(sizes, sizes, rolls)
-def test_keeps_synced_bytes_and_adds_none(synced, size, rolled):
+def test_power_cut_keeps_synced_bytes_and_adds_none(synced, size, rolled):
     left = compute_surviving_data(synced, size, rolled)
     assert min(synced, size) <= left.kept <= left.kept + left.zeros <= size
 
@@ -24,6 +24,6 @@ def test_fully_synced_file_loses_nothing(size, rolled):
 
 
 @given(sizes, st.integers(1, 5000), rolls)
-def test_only_some_cuts_leave_trailing_zeros(synced, more, rolled):
+def test_only_some_power_cuts_leave_trailing_zeros(synced, more, rolled):
     left = compute_surviving_data(synced, synced + more, rolled)
     assert not left.zeros or rolled[1] < ZERO_FILL_PROBABILITY

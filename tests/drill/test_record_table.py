@@ -32,7 +32,7 @@ def test_merges_batches_of_one_drill_into_one_row():
     assert by_column["verdicts"] == "20 pass"
 
 
-def test_lossy_round_widens_the_bound_and_excused_loss_is_shown():
+def test_round_with_losses_widens_confidence_bound():
     bad = msgspec.structs.replace(
         KILLS,
         seed=2,

@@ -148,7 +148,7 @@ def test_page_numbers_match_the_ledger():
     assert "3 acknowledged" in page
 
 
-def test_the_curve_has_a_point_for_each_step():
+def test_chart_has_one_point_per_time_bucket():
     report = build_sample_report()
     page = report_html.render_page(report)
     (points,) = re.findall(r'<polyline class="acknowledged" points="([^"]*)"', page)
@@ -158,7 +158,7 @@ def test_the_curve_has_a_point_for_each_step():
     assert busy == [bool(bucket.acknowledged) for bucket in report.buckets]
 
 
-def test_each_phase_is_shaded_and_named():
+def test_chart_shades_and_labels_each_phase():
     page = report_html.render_page(build_sample_report())
     assert "<title>steady: 90ms</title>" in page
     assert "<title>fault 1: 10ms</title>" in page
@@ -174,7 +174,7 @@ def test_text_report_has_the_same_results_and_a_rerun_command():
     assert values["buckets"][9]["in_doubt"] == 1  # type: ignore[index]
 
 
-def test_a_run_without_load_is_reported_too():
+def test_run_without_load_is_reported_too():
     events = (PhaseEvent(5, PhaseName.FAULT, 1, 9),)
     report = drill_report.build_report(RUN, events, None, "/runs/x")
     assert report.account is None
@@ -184,7 +184,7 @@ def test_a_run_without_load_is_reported_too():
     assert "<h2>Lost or unprocessed jobs: 0</h2>" in report_html.render_page(report)
 
 
-def test_an_acknowledgement_that_was_written_twice_counts_once():
+def test_acknowledgement_that_was_written_twice_counts_once():
     job = drills.acknowledged("a", 50)
     report = build_report(*job, AddAcknowledged(80, "a", "1"), drills.done("a"))
     assert sum(bucket.acknowledged for bucket in report.buckets) == 1

@@ -118,7 +118,7 @@ NUMBERS = [
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [".nan", ".inf", "-1", "1.0e+18", "1000000000000000000"])
 @pytest.mark.parametrize(("before", "behind"), NUMBERS, ids=[prefix for prefix, _rest in NUMBERS])
-def test_each_number_has_its_bounds(before, number, behind):
+def test_validates_range_of_each_number(before, number, behind):
     other = "\n".join(line for line in KILL.splitlines() if not before.startswith(line[:6]))
     assert "line " in get_parse_errors(f"{other}\n{before}{number}{behind}\n")
 

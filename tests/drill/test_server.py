@@ -59,7 +59,7 @@ def test_detects_restarted_server(tmp_path):
     assert served.at >= killed.at
 
 
-def test_a_server_that_does_not_come_back_ends_the_drill(tmp_path):
+def test_server_that_does_not_come_back_ends_the_drill(tmp_path):
     with (
         start_server(tmp_path / "data") as server,
         LocalServer(Address(LOOPBACK, server.port), lambda: server.process.pid) as target,

@@ -129,7 +129,7 @@ def test_fsync_is_delayed_and_visible_in_progress(preloaded):
     assert 0.2 <= preloaded.shim.longest_fsync() <= took
 
 
-def test_a_slow_fsync_ends_when_the_disk_is_fast_again(preloaded):
+def test_slow_fsync_ends_when_the_disk_is_fast_again(preloaded):
     preloaded.shim.set_fsync_delay(600, 600, seed=1)
     environ = {**os.environ, **preloaded.shim.environ()}
     text = f"import os\nname = {INCREMENT!r}\n{WRITE}"

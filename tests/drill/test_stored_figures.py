@@ -49,7 +49,7 @@ def test_intact_run_matches_its_logs():
 
 
 @pytest.mark.parametrize("name", report.VERIFIED_METRICS)
-def test_reports_figure_that_differs_from_the_logs(name):
+def test_reports_metric_that_differs_from_logs(name):
     other = msgspec.structs.replace(OWN, figures={**OWN.figures, name: 463.0})
     assert f"{name} is 463.0" in report.describe_inconsistencies(other, LEFT.events, ACCOUNT)
 
@@ -67,6 +67,6 @@ def test_reports_missing_survey():
     )
 
 
-def test_a_run_that_was_never_begun_has_no_logs():
+def test_run_that_was_never_begun_has_no_logs():
     assert report.describe_inconsistencies(run(Verdict.UNKNOWN), (), None) == ""
     assert report.describe_inconsistencies(run(kills=3.0), (STEADY,), None) == ""

@@ -50,14 +50,14 @@ def test_finds_all_states_and_orphans(server, address):
     }
 
 
-def test_a_job_is_read_with_its_reason_and_its_counters(server, address):
+def test_job_is_read_with_its_reason_and_its_counters(server, address):
     put(server, "7", "a", JobState.FAILED, "failedReason", "no such file", "ats", "3", "stc", "2")
     assert final_scan.scan_jobs(address, PREFIX, [QUEUE]).jobs == (
         ScannedJob("a", "7", JobState.FAILED, "no such file", starts=3, stalls=2),
     )
 
 
-def test_a_uuid_added_twice_is_found_under_both_job_ids(server, address):
+def test_uuid_added_twice_is_found_under_both_job_ids(server, address):
     put(server, "1", "a", JobState.COMPLETED)
     put(server, "2", "a", JobState.WAIT)
     jobs = final_scan.scan_jobs(address, PREFIX, [QUEUE]).jobs
@@ -67,7 +67,7 @@ def test_a_uuid_added_twice_is_found_under_both_job_ids(server, address):
     ]
 
 
-def test_other_hashes_and_other_jobs_are_left_out(server, address):
+def test_ignores_unrelated_hashes_and_jobs(server, address):
     server.call("HSET", f"{KEY}:meta", "version", "bullmq:6")
     server.call("HSET", f"{KEY}:1:processed", "data", '{"uuid":"no"}')
     server.call("HSET", f"{KEY}:2", "data", '{"number":1}')

@@ -63,7 +63,7 @@ def test_reused_pid_is_not_killed(tmp_path, sleeper):
     assert sleeper.poll() is None
 
 
-def test_zombie_counts_as_gone(sleeper):
+def test_zombie_process_is_treated_as_exited(sleeper):
     assert drill_journal.get_process_start_time(sleeper.pid)
     os.kill(sleeper.pid, 9)
     wait_until(lambda: drill_journal.get_process_start_time(sleeper.pid) == "", "it has ended")

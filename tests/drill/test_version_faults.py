@@ -59,7 +59,7 @@ def test_counts_upgrade_that_fails_to_load(tmp_path):
     [(REDIS_8, REDIS_7), (VALKEY_8, REDIS_7), (VALKEY_9, VALKEY_8), (REDIS_8, VALKEY_9)],
     ids=["8.0-7.0", "v8.1-7.0", "v9.1-v8.1", "8.0-v9.1"],
 )
-def test_a_server_that_cannot_read_the_data_does_not_touch_it(new, old, tmp_path):
+def test_server_that_cannot_read_the_data_does_not_touch_it(new, old, tmp_path):
     with faulty(tmp_path, ServerDowngrade(to=old), new) as fault:
         fault.rig.call("SET", "a", "b")
         fault.inject(1)
@@ -71,7 +71,7 @@ def test_a_server_that_cannot_read_the_data_does_not_touch_it(new, old, tmp_path
 
 
 @pytest.mark.slow
-def test_counts_changes_by_an_unguarded_server(tmp_path):
+def test_counts_file_changes_without_startup_check(tmp_path):
     with faulty(tmp_path, ServerDowngrade(to=VALKEY_8), VALKEY_9, guarded=False) as fault:
         fault.rig.call("SET", "a", "b")
         fault.inject(1)

@@ -178,7 +178,7 @@ def test_restore_precedes_client_restarts_after_a_flush(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_precautions_save_jobs_of_all_databases(tmp_path):
+def test_suggested_export_covers_all_databases(tmp_path):
     environ = with_sturdis() | {providers.PROVIDER_ENV_VAR: "render"}
 
     def type_in(command):

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.pure
         (tuple(range(10)), "\n".join(f"{n:>2}) (integer) {n - 1}" for n in range(1, 11))),
     ],
 )
-def test_a_terminal_shows_replies_as_redis_cli_does(reply, shown):
+def test_terminal_shows_replies_as_redis_cli_does(reply, shown):
     assert replies.format_for_terminal(reply) == shown
 
 
@@ -58,7 +58,7 @@ REPLIES = st.recursive(
 
 @pytest.mark.slow
 @given(REPLIES)
-def test_every_reply_can_be_shown_in_every_form(reply):
+def test_formats_every_reply_type_in_every_output_mode(reply):
     assert isinstance(replies.format_for_terminal(reply), str)
     assert isinstance(replies.format_raw(reply), bytes)
     assert json.dumps(replies.to_jsonable(reply))

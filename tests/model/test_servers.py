@@ -101,11 +101,11 @@ def test_lists_skipped_servers_when_none_is_usable():
         (valkey(9, 1), valkey(8, 1), True),
     ],
 )
-def test_data_goes_to_the_same_or_a_newer_server_of_its_format(reader, writer, readable):
+def test_data_requires_same_or_newer_compatible_server(reader, writer, readable):
     assert servers.can_read(reader, writer) is readable
 
 
-def test_unreadable_data_is_refused_with_a_remedy():
+def test_unreadable_data_is_rejected_with_a_remedy():
     record = ServerRecord(valkey(9, 1), embedded=True)
     with pytest.raises(DataError) as exc_info:
         servers.require_readable_data(redis(7, 0), record)
@@ -130,7 +130,7 @@ def test_unreadable_data_is_refused_with_a_remedy():
         ("valkey", (9, 9, 0), "REDIS", 11),
     ],
 )
-def test_a_server_reads_bases_up_to_its_own_format(product, version, magic, newest):
+def test_server_loads_rdb_versions_up_to_its_own(product, version, magic, newest):
     server = ServerBinary(product, version, "/server")
     assert servers.can_read_rdb(server, RdbFormat(magic, newest))
     assert not servers.can_read_rdb(server, RdbFormat(magic, newest + 1))

@@ -71,14 +71,14 @@ def test_merging_keeps_the_order_of_each_fix(seed):
         assert [step for step in merged if step in fix] == fix
 
 
-def test_the_advice_of_an_older_version_is_never_shown_in_part(seed):
+def test_legacy_advice_is_never_truncated(seed):
     advice = render_steps(generate_steps(seed))
     stored = Diagnosis("ping", Severity.CRITICAL, "title", "first\nsecond", "why", advice)
     assert render_steps(select_first_step(stored.steps)) == advice
     assert stored.explanation.seen == stored.seen
 
 
-def test_a_stored_finding_keeps_its_parts(seed):
+def test_finding_round_trips_through_stored_state(seed):
     finding = Diagnosis.create(
         id="ping",
         severity=Severity.CRITICAL,

@@ -35,7 +35,7 @@ def run(project, script):
 @pytest.mark.parametrize(
     ("kill", "status"), [("-INT -$!", "0"), ("-TERM $!", "0"), ("-KILL $!", "137")]
 )
-def test_a_signal_leaves_no_server(project, kill, status):
+def test_signal_leaves_no_server(project, kill, status):
     script = (
         f"set -m; {STURDIS} up --ephemeral > /tmp/log 2>&1 & "
         "until grep -qs PONG /tmp/log; do sleep 0.1; done; "
@@ -83,7 +83,7 @@ def test_ctrl_c_at_a_terminal_stops_the_server_once(project):
         pytest.param(npm_test(f"cd /project && npx {UP} 2>&1; true"), "-KILL $!", id="nested"),
     ],
 )
-def test_the_server_stops_cleanly_when_npm_is_killed(project, command, kill):
+def test_server_stops_cleanly_when_npm_is_killed(project, command, kill):
     output = run(project, f"set -m; {command} > ~/log 2>&1 & {READY}; kill {kill}; {STOPPED}")
     assert output.endswith("bye bye...\n"), output
 
@@ -106,7 +106,7 @@ def run_in_terminal(project, typed, then):
         return root.stdout.read()
 
 
-def test_a_closed_terminal_stops_the_server_cleanly(project):
+def test_closed_terminal_stops_the_server_cleanly(project):
     output = run_in_terminal(project, f"npx {UP}", STOPPED)
     assert output.endswith("bye bye...\n"), output
 

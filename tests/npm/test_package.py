@@ -63,7 +63,7 @@ def test_package_has_the_skill(project):
     assert project.run('echo "$(< node_modules/sturdis/SKILL.md)"').stdout == skill
 
 
-def test_each_part_has_its_licence(project):
+def test_each_bundled_component_includes_its_license(project):
     package = project.folder / "node_modules/sturdis-linux-x64"
     parts = {folder.name.rsplit("-", 2)[0] for folder in (package / "licenses").iterdir()}
     assert {"python", "openssl", "libffi"} <= parts
@@ -81,7 +81,7 @@ def to_script_line(example):
     return f"{example.command} > ~/log 2>&1 &\n{wait}; sed '/{last}/q' ~/log"
 
 
-def test_the_tutorial_runs(project):
+def test_tutorial_runs(project):
     examples = documents.examples(documents.TUTORIAL)
     script = "".join(f"{to_script_line(example)}\necho ===\n" for example in examples)
     path = "PATH=$PATH:/project/node_modules/.bin"
@@ -119,7 +119,7 @@ def test_advice_runs_as_printed_and_user_text_is_unchanged(project):
     assert rest == ["run sturdis doctor", "OK", "maxmemory-policy", "noeviction"]
 
 
-def test_statuses_and_pipes_pass_through(project):
+def test_launcher_passes_through_exit_codes_and_pipes(project):
     script = (
         f"{STURDIS} up --ephemeral -- sh -c 'read word; echo $word; exit 42' <<< in 2>/dev/null; "
         f"echo $?; {STURDIS} nonsense 2>/dev/null; echo $?; "

@@ -50,7 +50,7 @@ def run_python(*arguments, **options):
     return subprocess.run(command, capture_output=True, check=False, **options)
 
 
-def test_the_api_has_exactly_the_documented_names():
+def test_api_has_exactly_the_documented_names():
     documented = python_api.documented((ROOT / "docs/library.md").read_text())
     assert documented == [f"sturdis.api:{name}" for name in dir(api)]
     assert not hasattr(api, "fly")
@@ -83,7 +83,7 @@ def test_every_moved_module_leads_to_a_file():
             assert Path(importlib.util.find_spec(home).origin).is_file(), module
 
 
-def test_a_former_submodule_does_not_hide_a_function_of_the_same_name():
+def test_former_submodule_does_not_hide_a_function_of_the_same_name():
     importlib.import_module("sturdis.verify.checks.check")
     with pytest.warns(DeprecationWarning, match=r"use sturdis\.health\.verify\.checks\.check$"):
         assert callable(pkgutil.resolve_name("sturdis.verify.checks:check"))
@@ -100,7 +100,7 @@ def test_leftover_directory_does_not_shadow_moved_module(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_a_backup_process_of_0_4_0_can_start_its_maintenance(tmp_path):
+def test_backup_process_of_0_4_0_can_start_its_maintenance(tmp_path):
     """The stand-in for that process sends today's request, with the module names of 0.4.0."""
     store = open_store(str(tmp_path / "backup"))
     with (

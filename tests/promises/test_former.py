@@ -32,7 +32,7 @@ def resolve_old_name(name):
 
 
 @pytest.mark.slow
-def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
+def test_example_of_71b5e86_runs_unchanged(tmp_path):
     example = releases.FOLDER / "71b5e86/programs/kill9.py"
     result = CurrentBuild(tmp_path).run(
         "up", "--ephemeral", *EMBEDDED, "--drills", "--", sys.executable, example
@@ -106,19 +106,19 @@ def test_former_modules_support_star_import():
 
 
 @quiet
-def test_an_explicit_export_list_includes_the_former_names():
+def test_explicit_export_list_includes_the_former_names():
     exported = resolve_old_name("queues.check.run:__all__")
     assert {"checking", "open_check_session"} <= set(exported)
 
 
-def test_a_renamed_name_is_found_in_the_modules_that_import_it():
+def test_renamed_name_is_found_in_the_modules_that_import_it():
     with pytest.warns(DeprecationWarning, match=r"redis\.client\.RedisConnection$"):
         assert resolve_old_name("access.bullmq.scripts:Link") is RedisConnection
     with pytest.raises(AttributeError, match="has no attribute 'Link'"):
         resolve_old_name("text.units:Link")
 
 
-def test_the_warning_names_the_new_place():
+def test_deprecation_warning_shows_new_import_path():
     with pytest.warns(DeprecationWarning, match=r"use sturdis\.errors\.SturdisError$"):
         resolve_old_name("core.errors:SturdisError")
 
@@ -145,7 +145,7 @@ def test_legacy_request_object_connects_to_server(tmp_path):
 
 
 @quiet
-def test_config_is_read_rendered_and_sized(tmp_path):
+def test_legacy_api_reads_and_renders_config(tmp_path):
     file = tmp_path / "app.yaml"
     file.write_text("name: jobs\ngitops: {repoURL: 'https://git.example/app.git'}\n")
     assert isinstance(wiring.load_spec(file), resolve_old_name("core.spec:Spec"))
@@ -158,7 +158,7 @@ def test_config_is_read_rendered_and_sized(tmp_path):
 
 
 @quiet
-def test_the_hashes_of_0_3_0_are_the_same():
+def test_hashes_match_those_of_0_3_0():
     """A pager resolves an incident only under the key with which it was opened."""
     assert resolve_old_name("watch.notices:digest")("abc") == "ba7816bf8f01cfea414140de5dae2223"
     key = resolve_old_name("watch.incidents:key")("redis://cache:6379", "jobs", "bull:mails 5")

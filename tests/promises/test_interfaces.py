@@ -31,7 +31,7 @@ def present_fields(tmp_path_factory):
     return set(tour.entries(CurrentBuild(tmp_path_factory.mktemp("tour"))))
 
 
-def test_the_early_releases_are_recorded():
+def test_early_releases_are_recorded():
     expected = {"71b5e86", "109b777", "b8210ee", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"}
     assert expected <= set(releases.RELEASES)
 
@@ -44,7 +44,7 @@ def test_every_command_line_still_parses(release):
 
 
 @each_release
-def test_every_name_is_still_there(release, present_names):
+def test_released_names_still_exist(release, present_names):
     promised = releases.read(release, "names")
     assert_nothing_lost(
         release, (f"{entry}: gone" for entry in promised if entry not in present_names)
@@ -52,7 +52,7 @@ def test_every_name_is_still_there(release, present_names):
 
 
 @each_release
-def test_every_json_field_is_still_there(release, present_fields):
+def test_released_json_fields_still_exist(release, present_fields):
     assert_nothing_lost(
         release, tour.find_broken_entries(releases.read(release, "json"), present_fields)
     )
@@ -68,7 +68,7 @@ def test_json_has_standard_keys_for_server_and_queue(present_fields):
     assert not sorted(expected - paths)
 
 
-def test_doctor_names_the_former_ids_of_a_finding(present_fields):
+def test_doctor_shows_former_ids_of_a_finding(present_fields):
     assert "doctor .findings[].former_ids[] string" in present_fields
     assert FORMER_IDS["memory.policy"] == ("policy.changed",)
 

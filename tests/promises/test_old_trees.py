@@ -47,7 +47,7 @@ def test_render_warns_that_the_policy_gets_narrower(build, options):
     assert "only pods labeled app.kubernetes.io/name=prometheus" in metrics
 
 
-def test_the_warnings_are_in_the_json_until_the_policy_is_replaced(build):
+def test_warnings_are_in_the_json_until_the_policy_is_replaced(build):
     assert len(build.json(*RENDER)["warnings"]) == 2
     assert build.json(*RENDER)["warnings"] == []
 
@@ -81,13 +81,13 @@ def test_removed_policy_blocks_no_client():
     "text",
     ["", "[]", "spec: 1", "spec: {ingress: [1, {ports: [1]}, {from: 1, ports: [{port: redis}]}]}"],
 )
-def test_a_file_that_is_no_policy_gives_no_warning(text):
+def test_file_that_is_no_policy_gives_no_warning(text):
     assert list(get_stricter_policy_warnings(SPEC, yaml.safe_load(text))) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [("--yes",), ("--check",), ("--helm", "--yes")])
-def test_a_newer_tree_is_refused_and_left_alone(build, options):
+def test_newer_tree_is_rejected_and_left_alone(build, options):
     build.run(*RENDER, *(["--helm"] if "--helm" in options else []))
     sums = (
         build.folder

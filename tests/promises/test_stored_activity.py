@@ -13,7 +13,7 @@ from tests.promises.stored import filter_job_keys, find_differences, for_release
 
 
 @for_releases_with("journaled-flows")
-def test_a_flow_the_job_order_and_schedulers_are_restored_from_the_journal(stored):
+def test_flow_the_job_order_and_schedulers_are_restored_from_the_journal(stored):
     stored.run("archive", "verify", "journaled-flows")
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         url = variables["REDIS_URL"]
@@ -30,7 +30,7 @@ def test_a_flow_the_job_order_and_schedulers_are_restored_from_the_journal(store
 
 
 @for_releases_with("journaled-losses")
-def test_an_obliterate_and_an_eviction_in_the_journal_are_reported(stored):
+def test_obliterate_and_an_eviction_in_the_journal_are_reported(stored):
     stored.run("archive", "verify", "journaled-losses")
     status = stored.json("archive", "status", "journaled-losses", statuses=(0, 1))
     expected = stored.expected("journaled-losses")
@@ -53,7 +53,7 @@ def test_every_field_that_watch_has_stored_is_read(stored, name):
 
 
 @for_releases_with("removal-record.json")
-def test_a_job_that_was_restored_once_is_not_restored_again(stored):
+def test_job_that_was_restored_once_is_not_restored_again(stored):
     record = json.loads((stored.folder / "removal-record.json").read_text())
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         with redis.Redis.from_url(variables["REDIS_URL"]) as client:
@@ -65,7 +65,7 @@ def test_a_job_that_was_restored_once_is_not_restored_again(stored):
 
 
 @for_releases_with("local-server.json")
-def test_the_record_of_a_running_local_server_is_read(stored):
+def test_record_of_a_running_local_server_is_read(stored):
     stored.hold_file(stored.folder / "local-server.json", RunningLocalServer)
 
 

@@ -85,7 +85,7 @@ def test_lost_jobs_are_reported_unless_they_were_accepted(stored):
 
 
 @for_releases_with("missing.jsonl")
-def test_the_jobs_that_archive_missing_saved_are_restored(stored):
+def test_jobs_that_archive_missing_saved_are_restored(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         stored.run("queues", "restore", "missing.jsonl", "--yes")
         contents = jobs.contents(variables["REDIS_URL"])
@@ -104,7 +104,7 @@ def test_recorded_damage_fails_the_status(stored):
 @pytest.mark.parametrize(
     ("store", "keys"), [("flushed-exports", ()), ("encrypted-exports", KEYS[:2])]
 )
-def test_a_flush_is_undone_from_exports(stored, store, keys):
+def test_flush_is_undone_from_exports(stored, store, keys):
     stored.run("archive", "verify", store, *keys)
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         url = variables["REDIS_URL"]

@@ -27,7 +27,7 @@ def read_files(folder):
 
 
 @pytest.mark.parametrize("release", releases.RELEASES)
-def test_the_samples_are_what_the_release_wrote(release):
+def test_stored_samples_match_recorded_release(release):
     listed = releases.read(release, "samples")
     if changed := list(frozen.differences(releases.FOLDER / release / "samples", listed)):
         pytest.fail(releases.format_failure(releases.STORED_DATA, release, changed), pytrace=False)
@@ -44,13 +44,13 @@ def test_sample_that_lost_a_field_is_detected(stored):
 
 
 @for_releases_with("single")
-def test_data_directory_is_healthy_and_serves_all_its_keys(stored):
+def test_data_directory_from_earlier_release_loads_all_keys(stored):
     stored.run("doctor", "--data", "single")
     stored.hold_contents("single", "--data", "single")
 
 
 @for_releases_with("sentinel")
-def test_sentinel_directory_serves_all_its_keys(stored):
+def test_sentinel_directory_from_earlier_release_loads_all_keys(stored):
     parts = json.loads((stored.folder / "sentinel/sentinel.json").read_text())
     ports = [*parts["servers"], *(sentinel["port"] for sentinel in parts["sentinels"])]
     wait_until(lambda: all(map(is_free, ports)), "the ports that the folder names are free")
@@ -58,12 +58,12 @@ def test_sentinel_directory_serves_all_its_keys(stored):
 
 
 @for_releases_with("copy")
-def test_a_copy_serves_all_its_keys(stored):
+def test_copy_from_earlier_release_loads_all_keys(stored):
     stored.hold_contents("copy", "--data", "copy")
 
 
 @for_releases_with("state/sturdis/queues.log")
-def test_a_paused_queue_keeps_its_note(stored):
+def test_reads_pause_reason_from_earlier_release(stored):
     with stored.up("--data", "single", *EMBEDDED):
         details = stored.json("queues", "show", jobs.QUEUE)
     if not (details["paused"] and str(details["pause"]).endswith(": mail is down")):
@@ -71,12 +71,12 @@ def test_a_paused_queue_keeps_its_note(stored):
 
 
 @for_releases_with("repaired")
-def test_repaired_directory_serves_all_its_keys(stored):
+def test_repaired_directory_from_earlier_release_loads_all_keys(stored):
     stored.hold_contents("repaired", "--data", "repaired", *EMBEDDED)
 
 
 @for_releases_with("repaired")
-def test_a_repair_is_undone(stored):
+def test_undoes_repair_made_by_earlier_release(stored):
     (copy,) = stored.folder.glob("repaired.before-repair-*")
     damaged = read_files(copy / "appendonlydir")
     undone = stored.json("repair", "repaired", "--undo", "--yes")
@@ -89,7 +89,7 @@ def test_a_repair_is_undone(stored):
 
 
 @for_releases_with("state/sturdis/drills")
-def test_a_drill_run_is_reported_as_before(stored):
+def test_drill_run_is_reported_as_before(stored):
     expected = stored.expected("drill")
     del expected["folder"]
     stored.hold(find_differences(expected, stored.json("drill", "report"), "report"))
@@ -108,7 +108,7 @@ def test_exported_jobs_are_restored_field_for_field(stored):
 
 
 @for_releases_with("whole.jsonl")
-def test_an_export_of_whole_queues_is_restored_field_for_field(stored):
+def test_export_of_whole_queues_is_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         stored.run("queues", "restore", "whole.jsonl", "--yes")
         actual = jobs.contents(variables["REDIS_URL"])
@@ -116,7 +116,7 @@ def test_an_export_of_whole_queues_is_restored_field_for_field(stored):
 
 
 @for_releases_with("changed")
-def test_a_repair_of_a_queue_is_undone(stored):
+def test_undoes_queue_repair_made_by_earlier_release(stored):
     with stored.up("--data", "changed", *EMBEDDED) as variables:
         stored.run("queues", "restore", "undo-repair.jsonl", "--yes", "--release", "6")
         actual = jobs.contents(variables["REDIS_URL"])
@@ -139,7 +139,7 @@ def test_restores_undo_files_of_retry_and_promote(stored):
 
 
 @for_releases_with("exports")
-def test_a_store_of_periodic_exports_restores_its_queue(stored):
+def test_store_of_periodic_exports_restores_its_queue(stored):
     stored.run("archive", "verify", "exports")
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         url = variables["REDIS_URL"]
@@ -151,14 +151,14 @@ def test_a_store_of_periodic_exports_restores_its_queue(stored):
 
 
 @for_releases_with("kept")
-def test_a_kept_copy_serves_all_its_keys(stored):
+def test_saved_sentinel_copy_from_earlier_release_loads_all_keys(stored):
     stored.hold_contents("kept", "--data", "kept", *EMBEDDED)
 
 
 @pytest.mark.tier("compose")
 @pytest.mark.tier("sandbox")
 @for_releases_with("compose")
-def test_a_compose_volume_serves_all_its_keys_under_the_new_file(stored):
+def test_old_compose_volume_loads_with_new_compose_file(stored):
     stored.run(*compose.RENDER)
     with compose.running(stored) as call:
         stored.hold(find_differences(stored.expected("compose"), call("contents"), "compose"))
@@ -178,7 +178,7 @@ def test_backup_restores_all_its_keys(stored):
 
 
 @for_releases_with("migrate-marker.json")
-def test_the_marker_of_a_migration_is_respected(stored):
+def test_marker_of_a_migration_is_respected(stored):
     marker = (stored.folder / "migrate-marker.json").read_text()
     decoded = msgspec.to_builtins(msgspec.json.decode(marker, type=MigrationMarker))
     stored.hold(find_differences(json.loads(marker), decoded, "marker"))

@@ -16,7 +16,7 @@ from tests.promises.stored import filter_job_keys, find_differences, for_release
 
 
 @for_releases_with("bull.jsonl")
-def test_an_export_of_bull_is_restored_field_for_field(stored):
+def test_export_of_bull_is_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         stored.run("queues", "restore", "bull.jsonl", "--yes")
         actual = jobs.contents(variables["REDIS_URL"])
@@ -68,14 +68,14 @@ def test_every_field_of_journals_and_records_is_read(stored):
 
 
 @for_releases_with("marked-exports")
-def test_the_markers_of_damage_and_of_an_accepted_queue_are_read(stored):
+def test_markers_of_damage_and_of_an_accepted_queue_are_read(stored):
     status = stored.json("archive", "status", "marked-exports", statuses=(1,))
     assert any("was found damaged" in problem for problem in status["problems"]), status
     stored.hold(find_differences([], status["losses"], "losses"))
 
 
 @for_releases_with("obliterated")
-def test_an_obliterate_is_listed_and_undone(stored):
+def test_obliterate_is_listed_and_undone(stored):
     """An unreadable list would go unnoticed by the commands, which make it again."""
     (written,) = json_lines(stored.folder / "obliterated/lost-jobs.json.zst")
     assert written["format"] >= 2
@@ -92,7 +92,7 @@ def test_an_obliterate_is_listed_and_undone(stored):
 
 
 @for_releases_with("set-back")
-def test_a_time_after_a_step_of_the_clock_is_restored(stored):
+def test_restores_to_time_after_clock_jump(stored):
     expected = stored.expected("set-back")
     point = ("--to", str(expected["time_ms"]))
     result = stored.run("restore", "set-back", *point, "--into", "restored", *EMBEDDED)

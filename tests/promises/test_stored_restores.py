@@ -39,7 +39,7 @@ def test_every_field_of_automatic_restores_and_their_losses_is_read(stored):
 
 @for_releases_with("auto-restored")
 @pytest.mark.parametrize("name", AUTO_RESTORED)
-def test_a_skipped_loss_is_restored_by_its_recorded_id(stored, name):
+def test_skipped_loss_is_restored_by_its_recorded_id(stored, name):
     records = stored.expected(f"{name}-status")["auto_restores"]
     status = stored.json("archive", "status", name, statuses=(1,))
     stored.hold(find_differences(records, status["auto_restores"], "auto_restores"))
@@ -55,7 +55,7 @@ def test_a_skipped_loss_is_restored_by_its_recorded_id(stored, name):
 
 
 @for_releases_with("journaled-held")
-def test_a_held_back_job_is_restored_from_the_journal(stored):
+def test_held_back_job_is_restored_from_the_journal(stored):
     name = "journaled-held"
     assert "held" in journal_fields(stored.folder / name)
     stored.hold_export_backup(name)

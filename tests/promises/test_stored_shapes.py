@@ -43,7 +43,7 @@ def require_declared(release, later_entries):
 
 
 @pytest.mark.tier("embedded")
-def test_this_build_changes_no_format_without_a_version_or_a_declaration(tmp_path):
+def test_stored_format_changes_require_new_version_or_declaration(tmp_path):
     entries = {*stored_formats.entries(CurrentBuild(tmp_path))}
     versions = [entry.split()[0] for entry in entries if entry.split()[1] == shapes.VERSION]
     assert sorted(versions) == sorted(FORMATS), "each format needs exactly one version"
@@ -61,7 +61,7 @@ def test_each_declaration_has_a_release_and_a_reason():
         assert entry.reason.strip(), entry
 
 
-def test_the_changes_of_0_4_0_fail_without_their_declarations():
+def test_changes_of_0_4_0_fail_without_their_declarations():
     changes = shapes.unversioned_changes(
         read_recorded_shapes("0.3.0"), read_recorded_shapes("0.4.0")
     )
@@ -189,7 +189,7 @@ def test_changed_shape_is_detected_unless_the_version_rises(before, now, paths):
     assert changed_paths(before, now, version=2) == []
 
 
-def test_class_names_and_the_order_of_fields_are_no_change():
+def test_renaming_class_or_reordering_fields_is_not_a_format_change():
     assert changed_paths(Named, make_record_type(("name", str))) == []
     assert (
         changed_paths(
@@ -206,7 +206,7 @@ def test_removed_format_or_a_lower_version_is_detected():
         assert change.path == shapes.VERSION
 
 
-def test_the_suggested_declaration_covers_only_its_changes():
+def test_suggested_declaration_covers_only_its_changes():
     before = ["file version 1", "other version 1"]
     first = [*shapes.unversioned_changes(before, [*before, "file .a integer"])]
     message = shapes.advice(first, "0.4.0")

@@ -46,7 +46,7 @@ def test_every_field_of_incidents_and_baselines_is_read(stored):
 
 
 @for_releases_with("copy-note.json")
-def test_the_records_of_a_copy_a_server_binary_and_a_migration_are_read(stored):
+def test_records_of_a_copy_a_server_binary_and_a_migration_are_read(stored):
     state = stored.folder / "state"
     os.environ["XDG_STATE_HOME"] = str(state)
 

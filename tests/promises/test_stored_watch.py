@@ -61,7 +61,7 @@ def test_watch_sends_pending_messages_without_repeats(stored):
 
 
 @for_releases_with("watch")
-def test_the_history_of_watch_keeps_every_point_and_notice(stored):
+def test_history_of_watch_keeps_every_point_and_notice(stored):
     expected = stored.expected("watch")
     history = HistoryDatabase(stored.folder / "watch/history.db", 60)
     for span, timestamp, queue, *stats in expected["queues"]:

@@ -32,7 +32,7 @@ DAY_MS = 86_400_000
     ],
     ids=["replaced", "updated", "attempted", "rescheduled"],
 )
-def test_a_job_that_differs_from_the_plan_is_skipped(link, tmp_path, action, change):
+def test_job_that_differs_from_the_plan_is_skipped(link, tmp_path, action, change):
     for job in ("order", "other"):
         add(link, job, "delayed", data='{"plan":"trial"}')
     plan = change_rules.plan_change(link, QUEUE, action, JobSearch(["delayed"], contains=["trial"]))
@@ -47,7 +47,7 @@ def test_a_job_that_differs_from_the_plan_is_skipped(link, tmp_path, action, cha
 
 @pytest.mark.parametrize("action", ["clean", "remove", "retry"])
 @pytest.mark.parametrize("inherited", [{"finishedOn": 5}, {}], ids=["overwritten", "evicted"])
-def test_an_unfinished_job_with_the_id_of_a_finished_job_is_skipped(link, action, inherited):
+def test_unfinished_job_with_the_id_of_a_finished_job_is_skipped(link, action, inherited):
     states = ("wait", "paused", "active", "delayed", "prioritized", "waiting-children")
     # The last job has finished, on a worker whose clock is behind.
     for job, state in enumerate((*states, None), 1):
@@ -63,7 +63,7 @@ def test_an_unfinished_job_with_the_id_of_a_finished_job_is_skipped(link, action
     assert link.call("ZRANGE", "bull:q:failed", 0, -1) == (b"1", b"2", b"3", b"4", b"5", b"6")
 
 
-def test_a_job_with_a_reused_id_is_skipped_if_the_wait_list_is_too_long_to_search(link):
+def test_job_with_a_reused_id_is_skipped_if_the_wait_list_is_too_long_to_search(link):
     add(link, 1, "wait", finishedOn=5)
     link.call("ZADD", "bull:q:failed", 5, 1)
     link.call("LPUSH", "bull:q:wait", *range(2, 10_003))
@@ -72,7 +72,7 @@ def test_a_job_with_a_reused_id_is_skipped_if_the_wait_list_is_too_long_to_searc
 
 
 @pytest.mark.parametrize(("release", "retried"), [(None, 0), (5, 0), (6, 1)])
-def test_a_finished_child_is_not_retried_if_the_release_is_unknown(link, release, retried):
+def test_finished_child_is_not_retried_if_the_release_is_unknown(link, release, retried):
     add(link, "parent")
     add(link, "child", "failed", parentKey="bull:q:parent", atm=1)
     link.call("HSET", "bull:q:parent:failed", "bull:q:child", "down")
@@ -83,7 +83,7 @@ def test_a_finished_child_is_not_retried_if_the_release_is_unknown(link, release
     assert change_rules.execute(link, plan, None, server="") == retried
 
 
-def test_a_queue_that_gets_a_job_after_the_check_is_not_deleted(link, tmp_path):
+def test_queue_that_gets_a_job_after_the_check_is_not_deleted(link, tmp_path):
     add(link, 1, timestamp=1)
     choices = RepairChoices(abandoned=True)
     fixed = fix(link, tmp_path / "undo", choices, lambda: add(link, 2), names=[QUEUE])
@@ -92,7 +92,7 @@ def test_a_queue_that_gets_a_job_after_the_check_is_not_deleted(link, tmp_path):
 
 
 @pytest.mark.parametrize("position", range(3))
-def test_a_bull_queue_with_a_new_job_anywhere_in_its_list_is_not_abandoned(link, position):
+def test_bull_queue_with_a_new_job_anywhere_in_its_list_is_not_abandoned(link, position):
     for number in range(3):
         add(link, number + 1, timestamp=now_ms() if number == position else 1)
     link.call("DEL", "bull:q:meta")
@@ -133,7 +133,7 @@ def test_undoing_a_release_keeps_the_result_of_a_retried_child(link, tmp_path, i
 
 
 @pytest.mark.parametrize("has_event", [True, False])
-def test_a_requeued_job_does_not_run_before_its_changed_delay(link, tmp_path, has_event):
+def test_requeued_job_does_not_run_before_its_changed_delay(link, tmp_path, has_event):
     due_ms = now_ms() + DAY_MS
     add(link, 1, state="", timestamp=now_ms() - 3 * DAY_MS, delay=DAY_MS, opts='{"delay":5}')
     if has_event:
@@ -170,7 +170,7 @@ def test_requeued_bull_jobs_keep_their_priorities_and_their_backoff(link, tmp_pa
     assert link.call("ZRANGE", "bull:q:delayed", 0, -1) == (b"20",)
 
 
-def test_an_undo_after_a_flush_restores_the_counter_next_to_numeric_custom_ids(link, tmp_path):
+def test_undo_after_a_flush_restores_the_counter_next_to_numeric_custom_ids(link, tmp_path):
     for job in (5, 700_000):
         add(link, job, opts=f'{{"jobId":{job}}}')
     counter = link.call("GET", "bull:q:id")

@@ -85,7 +85,7 @@ CASES = [(change, initial_state) for change in CHANGED for initial_state in ("op
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("change", "found"), [*CASES, ("pause", "open"), ("resume", "paused")])
-def test_changes_match_bullmq(changed, change, found):
+def test_queue_changes_match_bullmq_behavior(changed, change, found):
     link, release = changed
     ours, theirs = make_queue_pair(change, found)
     if change == "pause":
@@ -162,7 +162,7 @@ def extract_job_state(found: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_a_queue_is_not_paused_or_resumed_twice(changed):
+def test_queue_is_not_paused_or_resumed_twice(changed):
     link, release = changed
     paused, _theirs = make_queue_pair("pause", "paused")
     before = dump_queue(link, paused)
@@ -346,7 +346,7 @@ def test_cleans_only_the_addressed_database(tmp_path):
                 } == cleaned
 
 
-def test_the_next_job_of_a_scheduler_waits_for_its_time(link):
+def test_next_job_of_a_scheduler_waits_for_its_time(link):
     queue = Queue("bull", "nightly")
     job = "repeat:report:4000000000000"
     for name in (job, "once"):
@@ -374,7 +374,7 @@ queue.add('job', {}, { repeat: { every: 3600000 } }).then(() => queue.close());
 @pytest.mark.slow
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("package", ["bullmq-4", "bullmq-3", "bull"])
-def test_the_next_job_of_an_older_repeatable_stays(link, package):
+def test_next_job_of_an_older_repeatable_stays(link, package):
     packages = Path(__file__).parents[1] / "bullmq"
     port = link.call("CONFIG", "GET", "port")[1].decode()
     subprocess.run([tiers.program("node"), "-e", REPEAT, port, str(packages), package], check=True)

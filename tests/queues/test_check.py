@@ -92,7 +92,7 @@ def test_check_repair_and_undo_run_each_job_once(link, package, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
-def test_a_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
+def test_repeatable_is_restarted_from_its_last_job(link, package, tmp_path):
     node(link, package, "repeatable")
     # It waits if it was due when it was added, as on a busy machine.
     waiting = [
@@ -150,7 +150,7 @@ def test_requeuing_a_job_of_an_interrupted_restore_marks_it_as_restored(link, tm
     assert link.call("HGET", "bull:mails:sturdis:removed", mark) == b"restored"
 
 
-def test_an_orphan_that_overwrote_a_finished_job_is_requeued(link, tmp_path):
+def test_orphan_that_overwrote_a_finished_job_is_requeued(link, tmp_path):
     add(link, 1, None, base="bull:mails", processedOn=4, finishedOn=5, returnvalue=1)
     assert count_problems(link) == {(ProblemKind.JOB_LOST, "mails"): 1}
     fix(link, tmp_path / "file")
@@ -158,7 +158,7 @@ def test_an_orphan_that_overwrote_a_finished_job_is_requeued(link, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_export_is_incomplete_without_the_jobs_under_a_key_prefix(link, tmp_path):
+def test_export_is_incomplete_without_the_jobs_under_a_key_prefix(link, tmp_path):
     node(link, "bullmq-5", "prefixed")
     assert not export_run.export(link, tmp_path / "jobs.jsonl").coverage.is_complete
 
@@ -178,7 +178,7 @@ def test_jobs_under_a_key_prefix_are_intact_and_only_moved_on_request(link, tmp_
     assert dump_exported_keys(link) == before
 
 
-def test_jobs_of_a_shorter_named_queue_are_not_displaced(link):
+def test_jobs_of_queue_with_shorter_name_are_not_reported_as_misplaced(link):
     add(link, 1, base="shop:bull:q")
     add(link, 1)
     link.call("DEL", "shop:bull:q:1")
@@ -244,7 +244,7 @@ def test_memory_can_be_measured_on_a_master_that_redirects_the_probe():
         {"keys": [{"suffix": "7", "type": "hash", "values": ["odd"]}]},
     ],
 )
-def test_a_damaged_fix_is_not_undone(link, tmp_path, damage):
+def test_undo_skips_corrupt_repair_record(link, tmp_path, damage):
     add(link, 1)
     link.call("RPUSH", "bull:q:7:logs", "line")
     fix(link, path := tmp_path / "file")
@@ -278,7 +278,7 @@ def test_job_that_moves_after_the_check_is_not_modified(link, tmp_path):
 
 
 @pytest.mark.slow
-def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
+def test_repairs_long_lists_on_full_server(link, tmp_path):
     add(link, "first")
     ids = range(1, 6_001)
     timestamp = now_ms()
@@ -332,7 +332,7 @@ def test_finished_schedulers_are_not_dead_and_duplicates_are_reported(link):
     assert "the next job is missing" in queues(link, "show", "q").stdout
 
 
-def test_faults_of_a_whole_queue_are_found(link):
+def test_detects_queue_level_problems(link):
     add(link, "stranded", "paused")
     add(link, "child", parentKey="bull:q:gone")
     link.call("SET", "bull:q:delayed", "a string")
@@ -397,7 +397,7 @@ def test_busy_healthy_queues_have_no_findings(link, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_queue_whose_schedulers_were_skipped_is_not_fully_checked(link):
+def test_queue_whose_schedulers_were_skipped_is_not_fully_checked(link):
     node(link, "bullmq-5", "prefixed")
     link.call("ZADD", "shop:bull:mails:repeat", 1, "nightly")
     assert Queue("shop:bull", "mails") not in check.check(link, QUICK).complete

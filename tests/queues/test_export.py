@@ -159,7 +159,7 @@ def add_to(link, base, *ids):
 
 
 @pytest.mark.slow
-def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, tmp_path):
+def test_reports_that_are_not_utf8_are_listed_exported_removed_and_restored(link, tmp_path):
     link.call("FLUSHALL")
     for base in (b"bull:caf\xe9", b"bull:caf\xe8", b"\xff:mails"):
         add_to(link, base, b"1", b"\xfe")
@@ -176,7 +176,7 @@ def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, 
     assert dump_exported_keys(link) == before
 
 
-def test_a_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
+def test_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
     add_to(link, b"bull:caf\xe9", b"1", b"2")
     url = f"redis://{LOOPBACK}:{link.address.port}"
     store = str(tmp_path / "store")
@@ -298,7 +298,7 @@ def test_flow_with_conflicting_ids_is_restored_under_new_ids(link, tmp_path):
     assert actual[b"bull:mails:id"] == b"4"
 
 
-def test_a_resumed_queue_is_not_paused_again(link, tmp_path):
+def test_resumed_queue_is_not_paused_again(link, tmp_path):
     add(link, 1)
     link.call("SET", "bull:mails:id", 1)
     link.call("HSET", "bull:mails:meta", "paused", 1)
@@ -309,7 +309,7 @@ def test_a_resumed_queue_is_not_paused_again(link, tmp_path):
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_a_queue_is_exported_without_the_queues_nested_under_its_name(link, tmp_path, is_busy):
+def test_queue_is_exported_without_the_queues_nested_under_its_name(link, tmp_path, is_busy):
     for name, jobs in {"email": ["1"], "email:bulk": ["1", "order:7"]}.items():
         link.call("SET", f"bull:{name}:id", 2)
         link.call("LPUSH", f"bull:{name}:wait", *jobs)

@@ -93,7 +93,7 @@ def try_change(link, action, state, release, export):
 @pytest.mark.parametrize("fault", ["refused", "full"])
 @pytest.mark.parametrize("release", [3, 4, 6])
 @pytest.mark.parametrize(("action", "part"), [("retry", "failed"), ("promote", "delayed")])
-def test_job_moves_atomically(link, action, part, release, fault):
+def test_job_state_change_is_atomic(link, action, part, release, fault):
     for failing in iter_failing_connections(link, fault, part):
         error = try_change(
             link=failing, action=action, state=part, release=release, export=UndoFile(None)
@@ -129,7 +129,7 @@ def test_undo_restores_jobs_of_a_failed_removal(link, state, fault, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refused", "full"])
-def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
+def test_failed_clean_reports_deleted_jobs(link, fault):
     for failing in iter_failing_connections(link, fault, "failed"):
         before = read_states(link)
         try:

@@ -197,7 +197,7 @@ def test_truncated_names_stay_distinct():
         ("completed", {b"processedOn": b"6000", b"failedReason": b"down"}, False),
     ],
 )
-def test_a_period_matches_only_jobs_whose_last_attempt_failed_in_it(state, fields, matches):
+def test_period_matches_only_jobs_whose_last_attempt_failed_in_it(state, fields, matches):
     search = JobSearch([state], failed_after=5, failed_before=9)
     assert search.matches(RawJob(b"1", fields), state, 0) is matches
 
@@ -205,6 +205,6 @@ def test_a_period_matches_only_jobs_whose_last_attempt_failed_in_it(state, field
 @pytest.mark.parametrize(
     "text", ["", "2h", "14:30", "2026-03-01", "2026-03-01T14:30", "2026-13-01T00:00Z"]
 )
-def test_a_time_needs_a_date_and_a_zone(text):
+def test_time_needs_a_date_and_a_zone(text):
     with pytest.raises(click.BadParameter, match="such as 2026"):
         parse_timestamp(text)

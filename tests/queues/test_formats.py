@@ -86,7 +86,7 @@ def test_nothing_is_removed_next_to_a_newer_record_of_removed_jobs(server, tmp_p
     assert server.call("HGETALL", HISTORY) == (b"format", b"2")
 
 
-def test_the_pause_note_has_a_version_and_is_read_without_one(server):
+def test_pause_note_has_a_version_and_is_read_without_one(server):
     assert run_queues(server, "pause", "mails", "--reason", "deploy").returncode == 0
     stored = server.call("HGET", META, PAUSE_FIELD)
     note = json.loads(stored)
@@ -96,14 +96,14 @@ def test_the_pause_note_has_a_version_and_is_read_without_one(server):
 
 
 @pytest.mark.parametrize(("verb", "paused"), [("pause", ()), ("resume", ("paused", 1))])
-def test_a_newer_pause_note_is_neither_replaced_nor_deleted(verb, paused, server):
+def test_newer_pause_note_is_neither_replaced_nor_deleted(verb, paused, server):
     server.call("HSET", META, PAUSE_FIELD, NEWER, *paused)
     before = server.call("HGETALL", META)
     assert error_code(run_queues(server, verb, "mails")) == "format.newer"
     assert server.call("HGETALL", META) == before
 
 
-def test_a_newer_pause_note_is_shown_as_newer():
+def test_newer_pause_note_is_shown_as_newer():
     assert "newer version of Sturdis" in describe_pause(NEWER.encode())
 
 

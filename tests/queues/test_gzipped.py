@@ -27,7 +27,7 @@ def exported(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["jobs.jsonl.gz", "no-suffix"])
-def test_restores_the_same_jobs(exported, tmp_path, name):
+def test_gzipped_export_restores_same_jobs(exported, tmp_path, name):
     conn, before, plain = exported
     # `cat a.gz b.gz` is a valid file too.
     (tmp_path / name).write_bytes(gzip.compress(plain[:1000]) + gzip.compress(plain[1000:]))

@@ -73,7 +73,7 @@ def test_shows_job_with_its_flow_and_escapes_newlines(link, run):
     assert "job meta not found" in run("show", "mails", "meta").stderr
 
 
-def test_named_jobs_are_changed_and_the_others_are_explained(link, run):
+def test_changes_specified_jobs_and_explains_skipped_ones(link, run):
     for job, state in enumerate(("failed", "failed", "delayed", "delayed", "completed", "wait"), 1):
         add(link, str(job), state)
     retried = run("retry", "mails", "1", "5", "9", "--yes", "--json")
@@ -89,7 +89,7 @@ def test_named_jobs_are_changed_and_the_others_are_explained(link, run):
     assert link.call("EXISTS", *map(QUEUE.key, "2456")) == 2
 
 
-def test_a_job_that_cannot_be_evaluated_is_counted_and_stays(link, run):
+def test_unevaluable_job_is_counted_and_not_changed(link, run):
     for job, data in enumerate(('{"c": {"id": 42}}', '{"c": {"id": 421}}', '{"c": {"id": 42'), 1):
         add(link, str(job), "failed", data)
     removed = run("remove", "mails", "--data", "c.id=42", "--yes")
@@ -100,7 +100,7 @@ def test_a_job_that_cannot_be_evaluated_is_counted_and_stays(link, run):
     assert report["unevaluated"] == 1
 
 
-def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
+def test_plan_and_result_list_skipped_jobs_with_reasons(link, run):
     scheduled = "repeat:report:9"
     add(link, "1", "delayed")
     add(link, "2", "delayed", "{}", "parentKey", "bull:orders:1")
@@ -136,7 +136,7 @@ def test_jobs_that_change_after_the_plan_are_reported(link):
     assert stayed == {b"1": "no longer waiting", b"2": "awaited by a parent"}
 
 
-def test_the_undo_of_a_removal_restores_expiries(link, run):
+def test_undo_of_a_removal_restores_expiries(link, run):
     for job in "12":
         add(link, job, "failed")
     link.call("RPUSH", QUEUE.key("1:logs"), "began")
@@ -186,7 +186,7 @@ def test_table_shows_parents_column_only_when_needed(link, run):
     assert sums.endswith("0 failed, 1 waiting for children")
 
 
-def test_a_note_is_one_line_and_ends_with_its_pause(link):
+def test_pause_reason_is_one_line_and_is_cleared_on_resume(link):
     assert change_rules.pause(link, QUEUE, FORGED)
     assert discovery.require_queue(link, QUEUE).paused_by.endswith(r"deploy\nsturdis cli flushall")
     link.call("HDEL", QUEUE.key("meta"), "paused")  # as BullMQ resumes, and pauses again

@@ -17,7 +17,7 @@ link = empty_server.link
 pytestmark = pytest.mark.tier("embedded")
 
 
-def test_the_queues_that_a_restore_paused_are_resumed_together(link):
+def test_queues_that_a_restore_paused_are_resumed_together(link):
     for name in ("mails", "flows", "held"):
         add(link, 2, queue=name)
     link.call(

@@ -60,7 +60,7 @@ def test_similar_foreign_keys_are_not_queues(server):
 
 
 @pytest.mark.slow
-def test_a_queue_with_many_jobs_is_found_without_a_search(server):
+def test_queue_with_many_jobs_is_found_without_a_search(server):
     with link(server) as connection:
         connection.call_all([("SET", f"key:{number}", "x") for number in range(20_000)])
         for number in range(20_000):

@@ -53,7 +53,7 @@ def test_any_piece_of_a_displayed_error_matches(seed):
 
 
 @pytest.mark.parametrize("separator", [" ", ". ", "; "])
-def test_an_error_that_an_alert_shortened_matches(separator):
+def test_error_that_an_alert_shortened_matches(separator):
     error = separator.join(["The pool is exhausted"] * 9)
     assert matches(truncate("#" * 70 + error, MAX_EVIDENCE_LENGTH).lstrip("#"), error)
 

@@ -33,7 +33,7 @@ STAGING = Queue("staging:bull", "mails")
         ("unprefixed", Queue("bull", "mails"), ProblemKind.JOB_SHARED),
     ],
 )
-def test_a_hash_that_two_queues_claim_is_never_moved(link, tmp_path, task, production, kind):
+def test_does_not_move_hash_that_could_belong_to_two_queues(link, tmp_path, task, production, kind):
     node(link, "bullmq-5", task)
     assert count_problems(link, STAGING) == {(ProblemKind.JOB_CONFLICT, "mails"): 2}
     assert count_problems(link, production) == {(kind, "mails"): 2}
@@ -52,7 +52,7 @@ def test_a_hash_that_two_queues_claim_is_never_moved(link, tmp_path, task, produ
 
 
 @pytest.mark.slow
-def test_a_displaced_hash_that_is_overwritten_after_the_check_stays(link, tmp_path):
+def test_displaced_hash_that_is_overwritten_after_the_check_stays(link, tmp_path):
     node(link, "bullmq-5", "prefixed")
     fixed = fix(link, tmp_path / "file", meanwhile=lambda: add(link, 1, base="bull:mails"))
     assert fixed == {ProblemKind.JOB_DISPLACED: 2}
@@ -61,7 +61,7 @@ def test_a_displaced_hash_that_is_overwritten_after_the_check_stays(link, tmp_pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
-def test_a_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path):
+def test_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path):
     node(link, package, "limited")
     assert count_problems(link) == {(ProblemKind.SCHEDULER_STOPPED, "mails"): 1}
     assert fix(link, tmp_path / "file") == {}
@@ -132,7 +132,7 @@ def test_lost_job_that_moved_deep_into_a_list_is_not_modified(link, tmp_path, ch
     assert link.call("EXISTS", "bull:q:lost") == 1
 
 
-def test_names_legacy_duplicate_by_key_and_promises_no_lost_next_job(link):
+def test_reports_legacy_duplicate_by_key_and_promises_no_lost_next_job(link):
     due = now_ms() + 3_600_000
     legacy = "ab" * 16
     for name in ("digest", legacy):

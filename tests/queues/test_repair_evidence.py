@@ -108,7 +108,7 @@ def test_removing_a_dangling_id_keeps_foreign_keys(link, tmp_path):
 
 
 @pytest.mark.parametrize("state", ["delayed", "wait"])
-def test_a_scheduler_whose_finished_job_was_added_again_is_alive(link, tmp_path, state):
+def test_scheduler_whose_finished_job_was_added_again_is_alive(link, tmp_path, state):
     add(link, 1)
     link.call("ZADD", "bull:q:repeat", due := now_ms() - 20_000, "tick")
     link.call("HSET", "bull:q:repeat:tick", "name", "tick", "pattern", "0 3 * * *", "ic", 2)
@@ -122,7 +122,7 @@ def test_a_scheduler_whose_finished_job_was_added_again_is_alive(link, tmp_path,
     assert schedulers.count_dead(link, QUEUE, now_ms()) == 0
 
 
-def test_an_undo_restores_expiries(link, tmp_path):
+def test_undo_restores_expiries(link, tmp_path):
     add(link, "lost", state="")
     link.call("ZADD", "bull:q:completed", 5, "gone")
     link.call("RPUSH", "bull:q:gone:logs", "line")
@@ -170,7 +170,7 @@ def test_advised_repair_of_queue_named_yes_still_prompts_and_is_scoped(link):
 
 
 @pytest.mark.slow
-def test_advice_on_a_job_names_its_database(link):
+def test_advice_on_a_job_shows_database(link):
     job = f"repeat:removed:{now_ms() + HOUR_MS}"
     add(link, job, "waiting-children")  # a namesake, which must stay
     link.call("SELECT", 3)

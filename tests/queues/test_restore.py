@@ -96,7 +96,7 @@ def test_no_job_is_lost_or_doubled_while_others_change_the_list(link, tmp_path, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["stage", "append"])
-def test_an_interrupted_merge_is_completed_by_the_next_restore(link, tmp_path, step):
+def test_interrupted_merge_is_completed_by_the_next_restore(link, tmp_path, step):
     file = simulate_removal(link, tmp_path / "jobs", REMOVED["every tenth"])
     steps = []
 
@@ -154,7 +154,7 @@ def test_reports_bad_lines_before_writing(link, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_line_of_many_megabytes_is_restored(link, tmp_path):
+def test_line_of_many_megabytes_is_restored(link, tmp_path):
     with UndoFile(tmp_path / "jobs") as export:
         export.save(QUEUE, "waiting", [RawJob(b"1", FIELDS | {b"data": b"\0" * 3_000_000})], 6)
         export.sync()
@@ -168,7 +168,7 @@ def schedule(link, due):
     link.call("ZADD", "bull:mails:delayed", due * 4096, f"repeat:tick:{due}")
 
 
-def test_a_scheduler_that_was_registered_again_keeps_one_next_job(link, tmp_path):
+def test_scheduler_that_was_registered_again_keeps_one_next_job(link, tmp_path):
     schedule(link, 1000)
     assert queues(link, "export", "--output", tmp_path / "all").returncode == 0
     link.call("FLUSHALL")
@@ -191,7 +191,7 @@ def test_second_restore_adds_no_parent_without_its_child(link, tmp_path):
 
 
 @pytest.mark.parametrize("option", ["--where", "--name", "--reason"])
-def test_a_repeated_filter_is_refused_instead_of_widening_a_removal(link, option):
+def test_repeated_filter_is_rejected_instead_of_widening_a_removal(link, option):
     add(link, 1)
     result = queues(link, "remove", "mails", option, "true", option, "x", "--yes")
     assert result.returncode == 2

@@ -75,7 +75,7 @@ def test_foreign_connection_name_needs_no_permissions(server):
         ("-info", "cannot list the other databases"),
     ],
 )
-def test_inaccessible_database_is_a_gap(server, right, gap):
+def test_inaccessible_database_makes_search_incomplete(server, right, gap):
     add_queue(server, "near")
     add_queue(server, "far", 2)
     server.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", right, "~*")

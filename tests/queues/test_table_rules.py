@@ -70,7 +70,7 @@ def test_queues_with_problems_come_first():
     ]
 
 
-def test_workers_that_cannot_be_seen_are_not_missing():
+def test_invisible_workers_are_not_reported_as_missing():
     waiting = make_stats(waiting=1)
     for workers in (None, {("", 0): 1}):  # refused, or some have no name, as those of Bull 3
         (row,) = table.build_rows(make_sample(waiting, workers=workers))
@@ -82,7 +82,7 @@ def test_workers_that_cannot_be_seen_are_not_missing():
     assert row.workers == 2, "that of another database does not count"
 
 
-def test_failures_that_differ_in_numbers_have_one_cause():
+def test_groups_failures_that_differ_only_in_numbers():
     jobs = {
         "9": (b"connect 10.0.0.7:80\nmore", b"900000"),
         "8": (b"connect 10.0.0.12:80\nless", b"800000"),

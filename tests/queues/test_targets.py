@@ -71,7 +71,7 @@ def cluster(nodes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node", [0, 2], ids=["master", "replica"])
-def test_reading_tasks_cover_all_masters(cluster, node):
+def test_read_commands_cover_all_masters(cluster, node):
     target_url = url(cluster[node])
     with RedisConnection(Address(LOOPBACK, cluster[1].port)) as worker:
         worker.call("CLIENT", "SETNAME", "bull:{a}")
@@ -88,7 +88,7 @@ def test_reading_tasks_cover_all_masters(cluster, node):
 
 
 @pytest.mark.slow
-def test_changing_tasks_reach_the_master_of_each_queue(cluster, tmp_path):
+def test_write_commands_reach_master_of_each_queue(cluster, tmp_path):
     target_url = url(cluster[2])
     other = cluster[1]
     saved = str(tmp_path / "saved.jsonl")
@@ -127,7 +127,7 @@ def test_reports_partial_result_when_nodes_cannot_be_listed(cluster):
     assert gap.startswith("the other masters: the server rejected CLUSTER NODES")
 
 
-def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
+def test_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
     target, source = cluster[:2]
     slot = get_key_slot("{a}")
     ids = [as_text(node.call("CLUSTER", "MYID")) for node in cluster[:2]]
@@ -147,7 +147,7 @@ def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
 
 
 @pytest.mark.slow
-def test_a_dead_master_makes_every_result_partial(tmp_path):
+def test_dead_master_makes_every_result_partial(tmp_path):
     with running_cluster(tmp_path, binaries.find_embedded()) as servers:
         fill(servers)
         target_url = url(servers[0])
@@ -214,7 +214,7 @@ def test_replica_is_reported_and_not_changed(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_table_follows_a_failover(tmp_path):
+def test_table_follows_a_failover(tmp_path):
     with sentinel_group(tmp_path) as group:
         add_queue(group.master, "mails")
         failures = []

@@ -163,7 +163,7 @@ def test_server_crash_leaves_each_job_in_one_place(tmp_path):
         assert jobs | set(left) == {str(job).encode() for job in range(3000)}
 
 
-def test_nothing_is_deleted_that_cannot_be_saved(server, tmp_path):
+def test_does_not_delete_jobs_if_export_fails(server, tmp_path):
     finish(server, "mails", 10)
     (tmp_path / "there").touch()
     for file in ("there", "missing/folder/jobs"):
@@ -259,7 +259,7 @@ def test_concurrent_retries_run_each_job_once(server, tmp_path):
     assert server.call("ZCARD", "bull:mails:failed") == 0
 
 
-def test_a_paused_queue_says_who_paused_it_and_why(server, tmp_path):
+def test_paused_queue_says_who_paused_it_and_why(server, tmp_path):
     finish(server, "mails", 1)
     why = ("--reason", "the printer is broken")
     assert run(tmp_path, "pause", "mails", *why, "--target", url(server))["changed"]
@@ -275,7 +275,7 @@ def test_a_paused_queue_says_who_paused_it_and_why(server, tmp_path):
     assert row["pause"] == ""
 
 
-def test_a_queue_of_bull_3_is_paused_and_its_jobs_are_retried(server, tmp_path):
+def test_queue_of_bull_3_is_paused_and_its_jobs_are_retried(server, tmp_path):
     server.call("HSET", "bull:old:1", "opts", "{}", "timestamp", "1", "failedReason", "no")
     server.call("ZADD", "bull:old:failed", 1, "1")
     assert run(tmp_path, "pause", "old", "--target", url(server))["changed"]
@@ -300,7 +300,7 @@ def test_reports_memory_by_queue_state_and_prefix(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["--where", "--reason", "--name"])
 @pytest.mark.parametrize("verb", ["retry", "remove", "promote", "find"])
-def test_an_empty_condition_does_not_select_all_jobs(verb, option):
+def test_empty_condition_does_not_select_all_jobs(verb, option):
     result = sturdis("queues", verb, "mails", option, "", "--target", "redis://127.0.0.1:1")
     assert result.returncode == 2
     assert f"{option}': the value must not be empty" in result.stderr

@@ -53,7 +53,7 @@ def read_article(source: Path) -> str:
 
 
 @pytest.mark.parametrize("source", PAGES, ids=lambda source: str(PAGES[source]))
-def test_a_page_has_the_same_structure_as_on_github(source):
+def test_page_has_the_same_structure_as_on_github(source):
     def structure(page: str) -> Counter[str]:
         return Counter(re.findall(r"<(h\d|ol|ul|li|tr|td|pre|code|strong|em)[ >]", page))
 
@@ -93,7 +93,7 @@ def test_links_resolve_and_no_page_embeds_anything_from_another_host():
         ("completion", r"commands\.html#(shell-)?completion"),
     ],
 )
-def test_the_first_search_result_is_the_right_page(chromium, hosted, opened_from, query, expected):
+def test_first_search_result_is_the_right_page(chromium, hosted, opened_from, query, expected):
     base = hosted if opened_from == "server" else SITE.as_uri()
     with browser.visit(chromium, f"{base}/index.html") as tab:
         tab.page.locator(".md-search__button").click()
@@ -106,7 +106,7 @@ def test_the_first_search_result_is_the_right_page(chromium, hosted, opened_from
 
 
 @needs_browser
-def test_a_copy_button_omits_the_prompt_and_the_output(chromium, hosted):
+def test_copy_button_omits_the_prompt_and_the_output(chromium, hosted):
     permissions = ["clipboard-read", "clipboard-write"]
     with browser.visit(chromium, f"{hosted}/tutorial.html", permissions=permissions) as tab:
         tab.page.locator("pre", has_text="3 jobs added").get_by_role("button").click()
@@ -124,6 +124,6 @@ def test_dark_mode_follows_the_system_and_can_be_switched_off(chromium, hosted):
 
 @needs_browser
 @pytest.mark.parametrize("name", ["index", "tutorial", "commands"])
-def test_a_page_fits_on_a_phone(chromium, hosted, name):
+def test_page_fits_on_a_phone(chromium, hosted, name):
     with browser.visit(chromium, f"{hosted}/{name}.html", browser.PHONE) as tab:
         assert tab.page.evaluate("document.documentElement.scrollWidth") <= browser.PHONE["width"]

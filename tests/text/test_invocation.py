@@ -121,14 +121,14 @@ def test_help_and_usage_errors_show_the_command_as_typed():
 
 @pytest.mark.slow
 @pytest.mark.pure
-def test_completion_is_for_the_plain_name():
+def test_completion_uses_plain_command_name():
     assert run(_STURDIS_COMPLETE="zsh_source").startswith("#compdef sturdis\n")
     typing = {"COMP_WORDS": "sturdis ver", "COMP_CWORD": "1"}
     assert run(_STURDIS_COMPLETE="bash_complete", **typing) == "plain,verify\n"
 
 
 @pytest.mark.pure
-def test_a_command_is_not_wrapped_after_its_first_word():
+def test_command_is_not_wrapped_after_its_first_word():
     script = (
         f"from sturdis.text import invocation; invocation.set_invocation({OTHER!r});"
         "from sturdis.text.pasteable import wrap_line;"

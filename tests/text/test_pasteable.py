@@ -57,7 +57,7 @@ def test_prose_and_commands_get_separate_lines(advice, lines):
         min_size=1,
     )
 )
-def test_no_name_splits_a_command(pieces):
+def test_user_supplied_name_cannot_split_a_command(pieces):
     command = DEFAULT_COMMANDS.sturdis("queues retry", "".join(pieces), "7")
     assert commands_last(f"{command}    retries them") == f"{command}\n  retries them"
 
@@ -80,7 +80,7 @@ USERS_TEXT = st.lists(st.sampled_from(PIECES)).map("".join)
 @pytest.mark.slow
 @settings(max_examples=1000)
 @given(USERS_TEXT, USERS_TEXT)
-def test_marked_text_neither_adds_nor_hides_a_command(name, error):
+def test_quoted_user_text_neither_adds_nor_hides_commands(name, error):
     advice = (
         f"jobs of {neutralize_commands(name)} failed: {neutralize_commands(error)} today; "
         "sturdis doctor    shows it"
@@ -89,11 +89,11 @@ def test_marked_text_neither_adds_nor_hides_a_command(name, error):
 
 
 @given(USERS_TEXT)
-def test_marked_text_with_a_second_command_is_one_word_of_a_shell(error):
+def test_user_text_containing_a_command_is_one_shell_word(error):
     assert len(shlex.split(neutralize_commands(f"{error}; touch x"))) == 1
 
 
 @given(USERS_TEXT, st.integers(10, 80))
-def test_marked_text_is_not_wrapped(error, width):
+def test_quoted_user_text_is_not_wrapped(error, width):
     marked = neutralize_commands(f"{error} rm -r x")
     assert any(marked in line for line in wrap_line(f"3 jobs failed: {marked}", width))

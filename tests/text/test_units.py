@@ -105,7 +105,7 @@ def test_parses_plain_numbers(count):
 
 @given(st.text(max_size=12))
 @example("8Ei")
-def test_the_schema_pattern_and_the_parser_agree(text):
+def test_schema_pattern_and_the_parser_agree(text):
     try:
         units.parse_bytes(text)
         accepted = True
@@ -170,7 +170,7 @@ def test_parses_durations(text, seconds):
         ("9999999w", "1000 years"),
     ],
 )  # fmt: skip
-def test_an_ambiguous_duration_is_refused_with_the_cause(text, cause):
+def test_ambiguous_duration_is_rejected_with_the_cause(text, cause):
     with pytest.raises(ValueError, match=cause):
         units.parse_duration(text)
 
@@ -204,7 +204,7 @@ def test_parses_compound_durations(counts, separator):
 
 @seed(1)
 @given(st.text("0123456789.,:+- eEhmsdwPTM\u0663"))
-def test_any_text_is_a_duration_in_range_or_a_value_error(text):
+def test_duration_parser_returns_valid_value_or_raises(text):
     try:
         outcome = 0 <= units.parse_duration(text, bare_unit=1) <= units.MAX_DURATION_SECONDS
     except ValueError as error:

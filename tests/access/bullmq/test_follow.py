@@ -38,7 +38,7 @@ def read(follower, masters):
     return [(batch.gap, [event.job for event in batch.events]) for batch in batches]
 
 
-def test_each_event_is_read_once(server, masters):
+def test_follower_reads_each_event_once(server, masters):
     follower = EventFollower()
     follower.follow(MAILS)
     assert read(follower, masters) == []
@@ -63,7 +63,7 @@ def test_wait_blocks_until_an_event_without_polling(server, masters):
 
 @pytest.mark.parametrize("is_idle", [False, True])
 @pytest.mark.parametrize("gap", ["trimmed", "reset", "rollback"])
-def test_a_gap_is_reported_once_with_its_cause(server, masters, gap, is_idle):
+def test_gap_is_reported_once_with_its_cause(server, masters, gap, is_idle):
     emit(server, 1)
     last = emit(server, 2)
     follower = EventFollower()
@@ -92,7 +92,7 @@ def test_key_of_wrong_type_does_not_hide_other_queues(server, masters):
     assert read(follower, masters) == [("", [b"1"])]
 
 
-def test_an_interrupted_subscription_is_a_gap(server, masters):
+def test_interrupted_subscription_is_a_gap(server, masters):
     with EventFollower() as follower:
         follower.subscribe(MAILS)
         assert read(follower, masters) == []
@@ -104,7 +104,7 @@ def test_an_interrupted_subscription_is_a_gap(server, masters):
 
 
 @pytest.mark.slow
-def test_a_cluster_is_read_slot_by_slot(tmp_path):
+def test_cluster_is_read_slot_by_slot(tmp_path):
     names = [Queue("bull", f"{{{letter}}}") for letter in "abcd"]
     with running_cluster(tmp_path, binaries.find_embedded()) as servers:
         follower = EventFollower()

@@ -19,7 +19,7 @@ WRITES = {
 }
 
 
-def test_the_metrics_count_every_state():
+def test_metrics_scripts_cover_every_job_state():
     assert sorted(queue_metrics.STATES) == sorted(state.name for state in STATES)
 
 

@@ -45,7 +45,7 @@ def run_restore(link, file, *options, status=0):
 
 
 @pytest.mark.slow
-def test_the_plan_counts_what_will_change(link, tmp_path):
+def test_restore_plan_counts_jobs_to_be_restored(link, tmp_path):
     add(link, 1, 2, 3)
     link.call("SET", "bull:mails:id", 3)
     link.call("ZADD", "bull:mails:repeat", 5, "tick")
@@ -61,7 +61,7 @@ def test_the_plan_counts_what_will_change(link, tmp_path):
     assert "No jobs to restore" in unasked.stdout
 
 
-def test_orphan_hash_is_restored_after_each_loss(link, tmp_path):
+def test_orphaned_job_is_requeued_after_each_loss(link, tmp_path):
     add(link, 1, 2, 3, 4, 5)
     file = export_to_file(link, tmp_path)
     link.call("HSET", "bull:mails:1", "processedOn", 7, "finishedOn", 8, "returnvalue", "null")
@@ -232,7 +232,7 @@ def test_restores_expiries_that_have_not_passed(link, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 3, 7, 11])
-def test_a_worker_takes_the_restored_jobs_in_their_order(link, tmp_path, seed):
+def test_worker_takes_the_restored_jobs_in_their_order(link, tmp_path, seed):
     rng = random.Random(seed)  # noqa: S311
     survivors = rng.choice([0, 3, 400])
     newer = rng.choice([2, 300, 2_500])

@@ -64,7 +64,7 @@ def test_starts_a_job_again_whose_scheduler_has_not_advanced(link, tmp_path):
     assert link.call("LRANGE", "bull:mails:wait", 0, -1) == (b"repeat:daily:5",)
 
 
-def test_a_manual_restore_does_not_lock_jobs(link, tmp_path):
+def test_manual_restore_does_not_lock_jobs(link, tmp_path):
     add_active(link, 1)
     link.call("SET", "bull:mails:1:lock", "token")
     restore_file(link, lose_all(link, tmp_path))
@@ -99,7 +99,7 @@ def add_random_jobs(link, random, states):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_fast_writes_give_the_same_result(link, tmp_path, seed):
+def test_optimized_restore_matches_normal_restore(link, tmp_path, seed):
     random = Random(seed)  # noqa: S311  no secret
     add_random_jobs(link, random, ["completed", "failed", *["wait", "delayed"] * (seed % 2)])
     file = lose_all(link, tmp_path)

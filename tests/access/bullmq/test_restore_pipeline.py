@@ -64,13 +64,13 @@ def test_restores_a_paused_queue_exactly(link, tmp_path):
     assert result.paused == [QUEUE]
 
 
-def test_merges_with_newer_jobs(link, tmp_path):
+def test_restored_jobs_are_merged_with_newer_jobs(link, tmp_path):
     add(link, 100)
     assert restore_from_afar(link, save(tmp_path / "jobs", JOBS)).back == len(JOBS)
     assert get_waiting_ids(link) == [*JOBS, 100]
 
 
-def test_no_batch_overtakes_a_refused_batch(link, tmp_path):
+def test_later_batches_do_not_run_after_rejected_batch(link, tmp_path):
     file = save(tmp_path / "jobs", JOBS)
     refusal = ("EVAL", "return redis.error_reply('OOM refused by the test')", 0)
     with pytest.raises(TargetError):

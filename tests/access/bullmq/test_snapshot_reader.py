@@ -18,7 +18,7 @@ pytestmark = pytest.mark.tier("embedded")
 HOUR_MS = 3_600_000
 
 
-def test_quick_snapshot_follows_random_changes(tmp_path):
+def test_quick_snapshot_matches_queue_after_random_changes(tmp_path):
     rng = random.Random(1)  # noqa: S311
     queue = Queue("bull", "mails")
     changes = [

@@ -137,7 +137,7 @@ def test_host_and_port_variables_make_an_address(host, port, url):
 
 
 @pytest.mark.parametrize(("host", "port", "name"), [("h", "x", "PORT"), ("a b", "1", "HOST")])
-def test_error_names_the_invalid_host_or_port(host, port, name):
+def test_error_shows_invalid_host_or_port(host, port, name):
     with pytest.raises(UsageError) as exc_info:
         addresses.from_host_and_port(host, port)
     assert exc_info.value.what.startswith(f"REDIS_{name} ")
@@ -154,7 +154,7 @@ def test_formatted_address_hides_its_password():
         assert "s3cr3t" not in error.what + error.why + error.do
 
 
-def test_anonymous_address_keeps_the_endpoint():
+def test_removing_credentials_keeps_host_and_port():
     address = addresses.parse("rediss://app:s3cr3t@h:7/3")
     assert address.without_login() == Address("h", 7, tls=Tls())
 
@@ -191,7 +191,7 @@ PASSWORDS = st.builds("{}Zq{}Xj{}".format, SPECIAL, SPECIAL, SPECIAL)
 
 @seed(1)
 @given(PASSWORDS)
-def test_a_password_needs_no_escapes(password):
+def test_accepts_unescaped_special_characters_in_password(password):
     address = addresses.parse(f"redis://app:{password}@h:7/2?family=0")
     assert address == Address(host="h", port=7, db=2, username="app", password=password)
 
@@ -237,7 +237,7 @@ def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, passw
         "app:s3cr3t@/r.sock",
     ],
 )  # fmt: skip
-def test_a_password_in_the_wrong_place_is_masked(typed):
+def test_password_in_the_wrong_place_is_masked(typed):
     assert "s3cr3t" not in addresses.redact_passwords(f"cannot use {typed} here")
 
 
@@ -252,11 +252,11 @@ def test_a_password_in_the_wrong_place_is_masked(typed):
         'User "oidc:ann@example.com" may not; ACL SETUSER app +@all; npm i bullmq@5',
     ],
 )
-def test_text_without_a_password_is_kept(text):
+def test_masking_does_not_change_text_without_password(text):
     assert addresses.redact_passwords(text) == text
 
 
-def test_a_suggested_command_keeps_its_user():
+def test_suggested_command_keeps_its_user():
     command = "sturdis migrate redis://app@h:6379 redis://app:pw@i:6379"
     assert addresses.redact_passwords(command, keep_users=True) == command.replace("pw", "…")
 

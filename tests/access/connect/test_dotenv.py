@@ -34,7 +34,7 @@ URL = "redis://cache:6380"
         (f"REDIS_URL=\nCACHE_REDIS_URL={URL}", ""),
     ],
 )
-def test_reads_usual_forms(tmp_path, text, expected, encoding):
+def test_parses_common_dotenv_syntax(tmp_path, text, expected, encoding):
     (tmp_path / ".env").write_bytes(text.encode(encoding))
     assert dotenv.expand("REDIS_URL", dotenv.read(tmp_path / ".env")) == expected
 
@@ -117,7 +117,7 @@ def test_write_command_mentions_dotenv_but_does_not_use_it(project, line):
 
 
 @pytest.mark.tier("embedded")
-def test_library_ignores_the_file_and_variables_win(project):
+def test_library_ignores_dotenv_and_variables_take_precedence(project):
     with chdir(project.folder), pytest.raises(TargetError):
         locate(None, reads_only=True)
     result = sturdis("queues", cwd=project.folder, env={**os.environ, "REDIS_URL": project.url})
@@ -158,7 +158,7 @@ def test_log_is_compared_only_with_an_explicit_server(tmp_path):
         assert any(finding["over"] for finding in examine(full, STURDIS_TARGET=url_of(server))[1])
 
 
-def test_bad_address_does_not_hide_the_log(tmp_path):
+def test_log_is_analyzed_despite_invalid_dotenv_address(tmp_path):
     (tmp_path / ".env").write_text("REDIS_URL=http://:hunter22@127.0.0.1\n")
     (tmp_path / "log").write_text("ReplyError: NOAUTH Authentication required.\n")
     result = sturdis("doctor", cwd=tmp_path)

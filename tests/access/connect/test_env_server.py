@@ -84,7 +84,7 @@ def test_username_variable_is_used_if_the_server_accepts_it(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_login_uses_the_file_or_the_last_good_password(tmp_path):
+def test_login_falls_back_to_last_working_password(tmp_path):
     file = tmp_path / "password"
     file.write_text("a")
     password = passwords.load_rotating_password(str(file))

@@ -14,19 +14,19 @@ def read(tmp_path, content):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le"])
 @pytest.mark.parametrize("end", ["", "\n", "\r\n", "\r", "\n\n", "\r\n\r\n", "\n \t\n"])
-def test_a_byte_order_mark_and_blank_lines_are_not_part_of_the_password(tmp_path, encoding, end):
+def test_byte_order_mark_and_blank_lines_are_not_part_of_the_password(tmp_path, encoding, end):
     assert read(tmp_path, f"\ufeffp\u00e4ss{end}".encode(encoding)) == "p\u00e4ss"
 
 
-def test_spaces_and_bytes_on_the_line_are_kept(tmp_path):
+def test_keeps_spaces_and_binary_bytes_in_password(tmp_path):
     assert read(tmp_path, b" a\xff b \r\n\r\n") == " a\udcff b "
 
 
-def test_a_binary_password_may_begin_like_a_byte_order_mark(tmp_path):
+def test_binary_password_may_begin_like_a_byte_order_mark(tmp_path):
     assert read(tmp_path, b"\xff\xfea") == "\udcff\udcfea"
 
 
-def test_a_file_with_only_a_mark_and_blank_lines_is_empty(tmp_path):
+def test_file_with_only_a_mark_and_blank_lines_is_empty(tmp_path):
     with pytest.raises(AccessError) as exc_info:
         read(tmp_path, b"\xef\xbb\xbf\r\n\n")
     assert exc_info.value.why == "it is empty"

@@ -46,7 +46,7 @@ def test_password_file_may_end_in_a_newline(protected_url, tmp_path, end):
     assert result.stderr == ""
 
 
-def test_a_space_at_the_end_is_part_of_the_password(protected_url, tmp_path):
+def test_space_at_the_end_is_part_of_the_password(protected_url, tmp_path):
     result = ping(
         protected_url, "--password-file", password_file(tmp_path, f"{SECRET} \n".encode())
     )
@@ -54,7 +54,7 @@ def test_a_space_at_the_end_is_part_of_the_password(protected_url, tmp_path):
     assert error_code(result) == "access.denied"
 
 
-def test_a_password_need_not_be_utf8(tmp_path):
+def test_password_need_not_be_utf8(tmp_path):
     path = password_file(tmp_path, b"\xff\xfe")
     with start_server(tmp_path / "server") as server:
         server.call("ACL", "SETUSER", "raw", "on", "~*", "&*", "+@all", b">\xff\xfe")
@@ -66,7 +66,7 @@ def test_a_password_need_not_be_utf8(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["-", "/dev/stdin"])
-def test_a_password_comes_through_a_pipe(protected_url, path):
+def test_reads_password_from_pipe(protected_url, path):
     command = [*STURDIS, "cli", "--target", protected_url, "--password-file", path, "ping"]
     result = subprocess.run(command, input=SECRET, capture_output=True, text=True, check=True)
     assert result.stdout == "PONG\n"
@@ -146,7 +146,7 @@ def test_suggested_commands_prompt_for_the_password_again(protected_url, tmp_pat
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", [("status",), (), ("up", "--ephemeral", "--"), ("repair",)])
 @pytest.mark.parametrize("address", ["redis://:s3/cr@et@h", "unix://app:s3/cr@et@/r.sock"])
-def test_a_mistyped_command_is_not_repeated_with_its_password(verb, address):
+def test_mistyped_command_is_not_repeated_with_its_password(verb, address):
     for json in ((), ("--json",)) if verb else ((),):
         result = sturdis(*verb[:1], *json, *verb[1:], address)
         output = result.stdout + result.stderr

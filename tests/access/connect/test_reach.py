@@ -72,7 +72,7 @@ def test_replica_is_detected_and_refused_for_changes(server, other, denied):
     assert error_code(sturdis("queues", "pause", url(other), "mails")) == "target.replica"
 
 
-def test_accepts_redis_cli_options_and_still_fails_bad_checks(server, other):
+def test_accepts_redis_cli_options_and_reports_failed_checks(server, other):
     env = os.environ | {"STURDIS_TARGET": url(other)}
     ported = ("cli", "-h", LOOPBACK, "-p", str(server.port))
     assert sturdis(*ported, "-n", "2", "set", "k", "v", env=env).stdout == "OK\n"
@@ -88,7 +88,7 @@ def test_accepts_redis_cli_options_and_still_fails_bad_checks(server, other):
 
 
 @pytest.mark.parametrize("protected", ["master", "sentinel", "both"])
-def test_a_sentinel_is_followed_with_login_and_database(server, tmp_path, protected):
+def test_sentinel_discovery_keeps_login_and_database(server, tmp_path, protected):
     lines = [] if protected == "master" else [f"requirepass {SECRET}"]
     if protected != "sentinel":
         server.call("CONFIG", "SET", "requirepass", SECRET)

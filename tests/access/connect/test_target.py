@@ -110,7 +110,7 @@ def test_read_only_commands_use_host_port_and_password_variables():
 
 
 @pytest.mark.parametrize("variable", ["STURDIS_TARGET", "REDIS_URL"])
-def test_an_invalid_address_names_its_variable(variable):
+def test_invalid_address_shows_variable(variable):
     with pytest.raises(UsageError) as exc_info:
         target.resolve_target(TargetRequest(), {variable: "http://h"}, [])
     assert exc_info.value.what == f"{variable} is not a valid Redis address"
@@ -141,7 +141,7 @@ def test_finds_local_server_by_address():
     assert target.resolve_target(TargetRequest("unix:///r.sock"), {}, [up(6379)]).running is None
 
 
-def test_ambiguous_target_error_names_the_command():
+def test_ambiguous_target_error_shows_command():
     several = [up(1, ephemeral=True), up(2, ephemeral=True)]
     with pytest.raises(TargetError) as exc_info:
         target.resolve_target(TargetRequest(verb=("copy", "my dir")), {}, several)
@@ -179,7 +179,7 @@ def test_most_specific_password_wins(address, file, variable, password, offered)
         TargetRequest(tls=Tls(ca="ca.pem")),
     ],
 )
-def test_options_that_do_not_fit_the_address_are_refused(request_):
+def test_options_that_do_not_fit_the_address_are_rejected(request_):
     with pytest.raises(UsageError) as exc_info:
         target.resolve_target(request_, {}, [up(1)])
     assert exc_info.value.code == "usage"
@@ -213,7 +213,7 @@ def test_target_arguments_are_complete_without_the_password(named, tls):
     ("named", "ports", "is_repeated"),
     [("7", [], True), ("7", [1], True), ("7", [1, 7], True), ("7/2", [7], True), ("7", [7], False)],
 )
-def test_advice_reaches_the_same_server_without_the_variable(named, ports, is_repeated):
+def test_suggested_command_works_without_environment_variable(named, ports, is_repeated):
     url = f"redis://127.0.0.1:{named}"
     local_servers = [*map(up, ports)]
     chosen = target.resolve_target(TargetRequest(), {"STURDIS_TARGET": url}, local_servers)

@@ -42,7 +42,7 @@ def limit_command(advice: str) -> str:
     return command.replace("SIZE", "1gb")
 
 
-def test_every_check_is_made_over_tls(tls_server, authority):
+def test_all_checks_work_over_tls(tls_server, authority):
     result = sturdis("verify", "--write", tls_server.url, "--tls-ca", authority.ca, "--json")
     checks = {check["id"]: check for check in json.loads(result.stdout)["checks"]}
     assert checks["ping"]["verdict"] == checks["roundtrip"]["verdict"] == "pass"
@@ -76,7 +76,7 @@ def test_detects_password_requirement_over_tls(tmp_path, authority):
     assert "s3cr3t" not in result.stdout + result.stderr
 
 
-def test_an_unknown_authority_is_not_trusted(tls_server, tmp_path):
+def test_unknown_authority_is_not_trusted(tls_server, tmp_path):
     for options in ((), ("--tls-ca", Authority(tmp_path / "other").ca)):
         result = ping(tls_server.url, *options)
         assert result.returncode == 13
@@ -85,7 +85,7 @@ def test_an_unknown_authority_is_not_trusted(tls_server, tmp_path):
         assert "--tls-ca" in result.stderr
 
 
-def test_a_certificate_for_another_host_is_not_trusted(tmp_path, authority):
+def test_certificate_for_another_host_is_not_trusted(tmp_path, authority):
     files = authority.certificate("foreign", "redis.example")
     with start_tls_server(tmp_path, authority, files) as server:
         trusted = (server.url, "--tls-ca", authority.ca)
@@ -110,7 +110,7 @@ def test_verification_is_skipped_on_request_with_a_warning(tls_server, authority
     assert error_code(ping(tls_server.url, "--tls-server-name", "")) == "usage"
 
 
-def test_an_expired_certificate_is_not_trusted(tmp_path, authority):
+def test_expired_certificate_is_not_trusted(tmp_path, authority):
     files = authority.certificate("old", "127.0.0.1", expired=True)
     with start_tls_server(tmp_path, authority, files) as server:
         result = ping(server.url, "--tls-ca", authority.ca)

@@ -50,7 +50,7 @@ class Metrics(BaseHTTPRequestHandler):
         self.wfile.write(b"redis_up 1\n")
 
 
-def test_a_scrape_accepts_a_certificate_without_key_identifiers(authority):
+def test_scrape_accepts_a_certificate_without_key_identifiers(authority):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.certificate("metrics", LOOPBACK))
     endpoint = ThreadingHTTPServer((LOOPBACK, 0), Metrics)

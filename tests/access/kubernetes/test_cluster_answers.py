@@ -136,7 +136,7 @@ def test_connect_uses_name_of_deployed_secret(environ, manager):
     assert "secretKeyRef: {name: of-the-team, key: password}" in result.stdout
 
 
-def test_connection_to_a_missing_deployment_is_not_guessed(environ):
+def test_connect_fails_if_deployment_is_missing(environ):
     missing = b'{"kind": "Status", "reason": "NotFound", "code": 404}'
     with fixed_response_server("application/json", missing, 404) as server:
         result = sturdis("connect", "--context", "there", env=environ(server))

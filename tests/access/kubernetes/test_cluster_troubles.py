@@ -82,7 +82,7 @@ def test_lost_claim_gets_advice_that_protects_data():
     assert "do not delete the PVC" in problem.do
 
 
-def test_newest_event_wins():
+def test_uses_newest_kubernetes_event():
     events = [
         event("ProvisioningFailed", "old", "uid-of-claim"),
         event("ProvisioningFailed", "new", "uid-of-claim", lastTimestamp="2026-11-25T12:00:09Z"),
@@ -206,7 +206,7 @@ def test_reports_oom_kill():
     assert "memory.limit" in problem.do
 
 
-def test_kill_without_a_log_lists_possible_causes():
+def test_lists_possible_causes_if_killed_pod_has_no_log():
     assert "probe" in get_only_problem(make_crashed_state("", code=137)).why
 
 
@@ -278,7 +278,7 @@ STATUSES = st.builds(
     has_pod=st.booleans(),
     log=st.text(max_size=40),
 )
-def test_any_state_can_be_described(statuses, phase, has_pod, log):
+def test_describes_any_pod_state_without_error(statuses, phase, has_pod, log):
     state = make_deployment_state(
         *statuses, claim=make_claim() | {"status": {"phase": phase}}, logs={"redis": log}
     )

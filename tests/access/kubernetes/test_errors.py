@@ -10,7 +10,7 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize(("manager", "option"), [("sturdis", "--abort"), ("helm", "--adopt")])
-def test_a_service_that_was_moved_is_not_taken_over(manager, option):
+def test_service_that_was_moved_is_not_taken_over(manager, option):
     cause = {"field": ".spec.selector", "message": f'conflict with "{manager}" using v1'}
     response = {"details": {"causes": [cause]}}
     error = errors.request_rejected_error(

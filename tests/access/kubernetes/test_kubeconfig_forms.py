@@ -190,7 +190,7 @@ def test_unreachable_proxy_is_reported_and_not_bypassed(api, configure):
     assert not api.seen
 
 
-def test_the_certificate_is_still_verified(api, configure, tmp_path):
+def test_verifies_certificate_through_proxy(api, configure, tmp_path):
     configure({"token": "t"}, tls_server_name="")
     assert "mismatch" in get_error_message("cluster.unreachable")
     configure({"token": "t"}, certificate_authority=LaxAuthority(tmp_path / "other").ca)
@@ -200,7 +200,7 @@ def test_the_certificate_is_still_verified(api, configure, tmp_path):
     get_pod()
 
 
-def test_a_rotated_token_file_is_read_again(api, configure, tmp_path):
+def test_rotated_token_file_is_read_again(api, configure, tmp_path):
     configure({"tokenFile": "token", "token": "fallback"})
     get_pod()
     (tmp_path / "token").write_text("stale\n")
@@ -222,7 +222,7 @@ def test_client_certificate_takes_precedence_over_a_plugin(api, configure, autho
     assert [name for _, name in api.seen] == ["ann"]
 
 
-def test_a_plugin_renews_a_certificate_that_expired(api, configure, authority, tmp_path):
+def test_plugin_renews_a_certificate_that_expired(api, configure, authority, tmp_path):
     for name, year in (("first", 2000), ("second", 2999)):
         certificate, key = (Path(file).read_text() for file in authority.certificate(name, name))
         status = {"clientCertificateData": certificate, "clientKeyData": key}
@@ -233,7 +233,7 @@ def test_a_plugin_renews_a_certificate_that_expired(api, configure, authority, t
     assert [name for _, name in api.seen] == ["first", "second", "second"]
 
 
-def test_a_plugin_gets_the_cluster_info(api, configure, authority, tmp_path, capfd):
+def test_plugin_gets_the_cluster_info(api, configure, authority, tmp_path, capfd):
     script = """printf %s "$KUBERNETES_EXEC_INFO" >info; echo "$SAY" >&2; answer '{"token":"t"}'"""
     env = [{"name": "SAY", "value": "open the login page"}]
     extension = {"name": "client.authentication.k8s.io/exec", "extension": {"audience": "a"}}
@@ -255,7 +255,7 @@ def test_a_plugin_gets_the_cluster_info(api, configure, authority, tmp_path, cap
 
 
 @pytest.mark.slow
-def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tmp_path):
+def test_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tmp_path):
     script = r'read code; answer "{\"token\":\"code-$code\"}"'
     program = (
         "from sturdis.access.kubernetes.api import Cluster;"
@@ -322,7 +322,7 @@ def test_paths_are_relative_to_the_file_that_defines_them(api, configure, tmp_pa
     assert get_tokens(api) == ["Bearer wins"]
 
 
-def test_a_lightkube_configuration_never_drops_the_impersonation(configure):
+def test_lightkube_configuration_never_drops_the_impersonation(configure):
     configure({"token": "t"}, tls_server_name="")
     assert kubeconfig.load_lightkube_config(None).user.token == "t"
     configure({"token": "t", "as": "ann"}, tls_server_name="")
@@ -341,13 +341,13 @@ def test_a_lightkube_configuration_never_drops_the_impersonation(configure):
         ("api.example", "*", True),
     ],
 )  # fmt: skip
-def test_the_proxy_variables_are_read_as_by_kubectl(host, no_proxy, is_direct):
+def test_proxy_variables_are_read_as_by_kubectl(host, no_proxy, is_direct):
     environ = {"https_proxy": "proxy:3128", "ALL_PROXY": "other:1", "NO_PROXY": no_proxy}
     expected = "" if is_direct else "http://proxy:3128"
     assert proxies.from_environment(f"https://{host}", environ) == expected
 
 
-def test_the_debug_log_has_requests_and_retries_but_no_token(configure, tmp_path):
+def test_debug_log_has_requests_and_retries_but_no_token(configure, tmp_path):
     script = """[ -e used ] && answer '{"token":"SECRET"}' || answer '{"token":"stale"}'; >used"""
     configure(write_plugin(tmp_path, script, interactiveMode="Never"))
     with (

@@ -50,7 +50,7 @@ def test_later_writes_survive_only_after_a_rewrite(tmp_path, rewrites):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shell", shells.SHELLS)
-def test_finds_the_first_transaction_without_exec_whatever_the_values(tmp_path, shell):
+def test_finds_first_unterminated_transaction_for_any_values(tmp_path, shell):
     parts, rng = tmp_path / "appendonlydir", random.Random(1)  # noqa: S311
     parts.mkdir()
     (parts / "a.manifest").write_text("file a.incr.aof seq 1 type i\n")

@@ -110,7 +110,7 @@ def test_reads_linux_settings(fake_root):
         ("4:memory:/pod", "9223372036854771712", 1024 * MIB),
     ],
 )
-def test_the_smallest_limit_counts_in_both_versions_of_cgroups(fake_root, cgroup, limit, expected):
+def test_uses_smallest_memory_limit_in_cgroups_v1_and_v2(fake_root, cgroup, limit, expected):
     (fake_root / "proc/42/cgroup").write_text(cgroup)
     v1_path = "sys/fs/cgroup/memory/pod/memory.limit_in_bytes"
     v2_path = "sys/fs/cgroup/pod/memory.max"

@@ -82,7 +82,7 @@ def test_child_started_while_deferring_still_receives_signals():
     assert result.stdout == b"True\n"
 
 
-def test_block_without_a_signal_raises_nothing():
+def test_deferring_without_signal_does_not_raise():
     before = signal.getsignal(signal.SIGINT)
     with signals.defer_signals():
         pass

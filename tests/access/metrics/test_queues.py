@@ -160,7 +160,7 @@ def test_counts_legacy_paused_list(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_queue_that_old_bull_has_resumed_is_not_paused(tmp_path):
+def test_queue_that_old_bull_has_resumed_is_not_paused(tmp_path):
     with start_server(tmp_path / "data") as server, source(server) as reader:
         server.call("HSET", "bull:mails:meta", "paused", 1)
         server.call("SET", "bull:mails:id", 2)
@@ -273,7 +273,7 @@ def test_omits_the_test_queue_of_verify():
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_queues_beyond_the_limit_are_counted_and_not_hidden(tmp_path):
+def test_reports_number_of_queues_over_limit(tmp_path):
     with start_server(tmp_path / "data") as server, source(server) as reader:
         server.call_all(
             ("HSET", f"bull:{n}:meta", *SETTINGS[2:]) for n in range(samples.MAX_QUEUES + 2)

@@ -24,7 +24,7 @@ def extract_settings(advice):
 
 @pytest.mark.pure
 @given(st.integers(1 << 20, 1 << 32), st.integers(-1 << 19, 1 << 28), st.integers(1 << 14, 1 << 28))
-def test_a_backlog_fits_or_each_advised_setting_makes_it_fit(used, free, size):
+def test_suggested_settings_make_replication_backlog_fit(used, free, size):
     info = {"used_memory": used, "maxmemory": used + free, "repl_backlog_size": size}
     info = {name: str(value) for name, value in info.items()}
     shortfall = backlog.check_backlog_memory(info)
@@ -57,7 +57,7 @@ def has_backlog(server):
 
 
 @pytest.mark.tier("embedded")
-def test_a_new_backup_uses_export_mode_and_says_why(server, home):
+def test_new_backup_uses_export_mode_and_says_why(server, home):
     leave_free(server, 5 << 20)
     with TargetEnv([url_of(server)], {}, os.environ, home).started(
         "archive run", "store"
@@ -70,7 +70,7 @@ def test_a_new_backup_uses_export_mode_and_says_why(server, home):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_a_running_backup_reports_the_setting_and_resumes_with_it(server, home):
+def test_running_backup_reports_the_setting_and_resumes_with_it(server, home):
     url = url_of(server)
     with TargetEnv([url], {}, os.environ, home).started("archive run", "store") as notices:
         assert any(notice["event"] in STORED for notice in notices)
@@ -88,7 +88,7 @@ def test_a_running_backup_reports_the_setting_and_resumes_with_it(server, home):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_an_existing_backup_does_not_start_or_change_its_mode(server, home):
+def test_existing_backup_does_not_start_or_change_its_mode(server, home):
     with TargetEnv([url_of(server)], {}, os.environ, home).started(
         "archive run", "store"
     ) as notices:

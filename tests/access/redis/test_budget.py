@@ -33,7 +33,7 @@ LARGE = "x" * 3_000_000
 
 @pytest.mark.pure
 @given(st.lists(st.integers(0, 30)), st.integers(1, 40))
-def test_batches_keep_the_order_and_the_limit(sizes, limit):
+def test_batches_preserve_order_and_respect_size_limit(sizes, limit):
     batches = [sizes[batch] for batch in reply_limits.split_by_size(sizes, limit)]
     assert [size for batch in batches for size in batch] == sizes
     assert all(sum(batch) <= limit or len(batch) == 1 for batch in batches)
@@ -45,7 +45,7 @@ def test_batches_keep_the_order_and_the_limit(sizes, limit):
     st.integers(reply_limits.MIN_FREE_BYTES, 1 << 36),
     st.sampled_from(["noeviction", "allkeys-lru", "volatile-lru"]),
 )
-def test_the_replies_to_two_processes_fit_into_the_free_memory(used, free, policy):
+def test_reply_budget_leaves_room_for_second_process(used, free, policy):
     info = {"used_memory": str(used), "maxmemory": str(used + free), "maxmemory_policy": policy}
     for purpose in ("look", "save"):
         limits = reply_limits.compute_reply_limits(info | {"errorstat_OOM": "count=7"}, purpose)
@@ -56,7 +56,7 @@ def test_the_replies_to_two_processes_fit_into_the_free_memory(used, free, polic
 
 @pytest.mark.pure
 @given(st.integers(-1 << 20, 1 << 20), st.sampled_from(["look", "save", "change"]))
-def test_a_server_that_can_evict_locks_always_has_a_limit(free, purpose):
+def test_reply_size_is_limited_if_locks_can_be_evicted(free, purpose):
     info = {"used_memory": "9000000", "maxmemory": str(9_000_000 + free)}
     info |= {"maxmemory_policy": "volatile-lru", "db0": "keys=9,expires=1"}
     assert reply_limits.compute_reply_limits(info, purpose).item < 1 << 20
@@ -115,7 +115,7 @@ def drain_events(conn, follower):
 @pytest.mark.in_turns
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params())
-def test_pages_add_up_to_the_whole_key(row, tmp_path):
+def test_paged_read_returns_complete_key(row, tmp_path):
     rng = random.Random(str(row))  # noqa: S311
     values = [str(number) * rng.choice((1, 1, 20_000, 150_000)) for number in range(150)]
     with start_server(tmp_path, server=row.server) as server:
@@ -164,7 +164,7 @@ def test_large_stream_without_scripts_does_not_block_other_streams(server):
         assert not follower.unread
 
 
-def test_the_journal_leaves_out_only_the_job_that_does_not_fit(server):
+def test_journal_leaves_out_only_the_job_that_does_not_fit(server):
     server.call("DEL", QUEUE.key("events"))
     server.call_all(
         [("XADD", QUEUE.key("events"), "*", "event", "added", "jobId", job) for job in "123"]
@@ -188,7 +188,7 @@ def run_json(server, *args):
 
 
 @pytest.mark.slow
-def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp_path):
+def test_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp_path):
     server.call("HSET", QUEUE.key("2"), "data", LARGE, "failedReason", LARGE)
     leave_free(server, 2 << 20)
     status, exported = run_json(server, "queues", "export", "--output", "jobs.jsonl")

@@ -69,7 +69,7 @@ def test_only_writes_update_lru_idle_time(name, home):
 
 @pytest.mark.slow
 @pytest.mark.tier(matrix.BY_NAME["redis-7.0"].tier)
-def test_an_older_server_gets_a_warning_only_if_it_is_about_to_evict(home):
+def test_older_server_gets_a_warning_only_if_it_is_about_to_evict(home):
     with start_lfu_server(home / "data", "redis-7.0") as server:
         server.call_all(build_waiting_queue("mails", 5))
         leave_free(server, 50 << 20)
@@ -95,7 +95,7 @@ CRASHING = "redis-8.0"
 
 @pytest.mark.slow
 @pytest.mark.tier(matrix.BY_NAME[CRASHING].tier)
-def test_the_write_checks_of_verify_do_not_crash_the_server(home):
+def test_write_checks_of_verify_do_not_crash_the_server(home):
     with start_lfu_server(home / "data", CRASHING) as server:
         server.call_all(build_waiting_queue("mails", 5))
         findings = json.loads(run(server, "verify", "--write", "--json").stdout)["checks"]

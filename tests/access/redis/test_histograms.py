@@ -55,7 +55,7 @@ def server(home):
     "row", [pytest.param(row, id=str(row), marks=pytest.mark.tier(row.tier)) for row in SERVERS]
 )
 @pytest.mark.parametrize("lowest", [250_000, 650_000, 1_050_000])
-def test_no_command_causes_the_first_eviction(row, lowest, home):
+def test_commands_do_not_trigger_eviction_on_nearly_full_server(row, lowest, home):
     rng = random.Random(f"{row} {lowest}")  # noqa: S311
     free = rng.randrange(lowest, lowest + 400_000)
     with start_server(home / "data", server=row.server) as server:
@@ -66,7 +66,7 @@ def test_no_command_causes_the_first_eviction(row, lowest, home):
             assert count_evictions(server) == 0, (line, free)
 
 
-def test_the_suggested_setting_lets_the_command_run(server):
+def test_suggested_setting_lets_the_command_run(server):
     fill(server, "allkeys-lru", 400_000)
     error = json.loads(run(server, "archive run store --json").stdout)["error"]
     assert error["code"] == "target.nearly_full"
@@ -110,7 +110,7 @@ def test_verify_and_doctor_report_the_policy_of_a_server_that_is_too_full_to_rea
 
 
 @pytest.mark.parametrize("line", ["verify", "doctor", "doctor --queue mails"])
-def test_the_only_advice_for_a_server_that_is_too_full_is_to_make_room(server, line):
+def test_advises_freeing_memory_if_server_is_too_full_to_read(server, line):
     fill(server, "allkeys-lru", 100_000)
     screen = run(server, line).stdout
     assert not extract_commands(screen)
@@ -125,7 +125,7 @@ def test_the_only_advice_for_a_server_that_is_too_full_is_to_make_room(server, l
     assert count_evictions(server) == 0
 
 
-def test_the_user_can_accept_the_risk(server):
+def test_allow_eviction_variable_overrides_refusal(server):
     fill(server, "allkeys-lru", 800_000)
     assert "nearly full" in run(server, "queues check", STURDIS_ALLOW_EVICTION="0").stderr
     accepted = run(server, "queues check", STURDIS_ALLOW_EVICTION="1")
@@ -133,7 +133,7 @@ def test_the_user_can_accept_the_risk(server):
     assert WARNING in accepted.stderr
 
 
-def test_a_server_that_is_already_evicting_is_diagnosed_after_a_warning(server):
+def test_doctor_warns_and_continues_on_server_that_is_evicting(server):
     fill(server, "volatile-lru", -100_000)
     assert count_evictions(server) == 1
     server.call("CONFIG", "SET", "maxmemory", 0)
@@ -143,7 +143,7 @@ def test_a_server_that_is_already_evicting_is_diagnosed_after_a_warning(server):
     assert "evict" in result.stdout
 
 
-def test_a_server_that_cannot_evict_is_diagnosed_after_a_warning(server):
+def test_doctor_warns_and_continues_on_full_noeviction_server(server):
     fill(server, "noeviction", 300_000)
     result = run(server, "doctor")
     assert "set latency-tracking to no" in result.stderr

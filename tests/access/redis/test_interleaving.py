@@ -87,7 +87,7 @@ def test_merged_replies_fit_into_one_batch(server, conn, seed):
 
 
 @pytest.mark.parametrize("error", [RefusedError, KeyboardInterrupt])
-def test_an_error_unwinds_all_tasks_and_leaves_the_connection_usable(conn, error):
+def test_error_unwinds_all_tasks_and_leaves_the_connection_usable(conn, error):
     running = set()
 
     def read(number):
@@ -105,7 +105,7 @@ def test_an_error_unwinds_all_tasks_and_leaves_the_connection_usable(conn, error
     assert conn.call("ECHO", "next") == b"next"
 
 
-def test_a_task_can_wait_for_another(conn):
+def test_task_can_wait_for_another(conn):
     replies = []
 
     def count_when_done():

@@ -125,7 +125,7 @@ def test_events_are_read_in_pages_after_a_refusal(server):
     assert unread == {}
 
 
-def test_a_queue_without_permission_does_not_block_the_others(server):
+def test_queue_without_permission_does_not_block_the_others(server):
     server.call_all([completed(MAILS, 1, "sent")])
     server.call("ACL", "SETUSER", "reader", "resetkeys", "~bull:mails:*")
     with connect(server.port) as conn:
@@ -134,7 +134,7 @@ def test_a_queue_without_permission_does_not_block_the_others(server):
     assert [*unread] == [REPORTS]
 
 
-def test_a_connection_that_was_closed_for_another_reason_is_an_error(server):
+def test_connection_that_was_closed_for_another_reason_is_an_error(server):
     with connect(server.port) as conn:
         execute_pipeline(conn, [("GET", MAILS.key("id"))])
         server.call("CLIENT", "KILL", "USER", "reader")
@@ -142,7 +142,7 @@ def test_a_connection_that_was_closed_for_another_reason_is_an_error(server):
             execute_pipeline(conn, [("GET", MAILS.key("id"))])
 
 
-def test_a_read_does_not_continue_on_another_server(server, tmp_path):
+def test_read_does_not_continue_on_another_server(server, tmp_path):
     with (
         start_server(tmp_path / "other") as other,
         TcpProxy(server.port) as proxy,
@@ -155,7 +155,7 @@ def test_a_read_does_not_continue_on_another_server(server, tmp_path):
             execute_pipeline(conn, [("HGETALL", MAILS.key("1"))], measure=False)
 
 
-def test_a_single_reply_above_the_limit_is_reported_as_such(server):
+def test_single_reply_above_the_limit_is_reported_as_such(server):
     server.call("HSET", MAILS.key("2"), "data", "x" * 5_000_000)
     server.call(*HARD_LIMIT)
     with connect(server.port) as conn:
@@ -195,7 +195,7 @@ def test_doctor_does_not_report_no_queues_after_connection_error(server):
         (["MULTI", "SELECT 1", "EXEC"], False),
     ],
 )
-def test_a_connection_is_reopened_only_if_it_loses_no_state(server, lines, is_safe):
+def test_reconnects_only_if_connection_has_no_state(server, lines, is_safe):
     with connect(server.port) as conn:
         conn.call_all([tuple(line.split()) for line in lines])
         assert conn.reopen() == is_safe

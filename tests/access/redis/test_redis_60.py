@@ -151,7 +151,7 @@ CHANGES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
-def test_changes_match_bullmq(changed_by_bullmq, change):
+def test_queue_changes_match_bullmq_behavior(changed_by_bullmq, change):
     link = changed_by_bullmq
     (task, *arguments) = CHANGES[change]
     ours = Queue("bull", f"{change}-ours")

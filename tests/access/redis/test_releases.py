@@ -99,7 +99,7 @@ def restore_into(store, target):
 
 
 @pytest.mark.parametrize("row", matrix.params())
-def test_the_table_has_the_rdb_version_that_a_release_writes(row, tmp_path):
+def test_table_has_the_rdb_version_that_a_release_writes(row, tmp_path):
     with start_server(tmp_path, server=row.server) as server:
         server.call("SAVE")
     written = servers.parse_rdb_format((tmp_path / "dump.rdb").read_bytes())
@@ -271,7 +271,7 @@ def test_local_server_passes_verify_and_starts_from_its_copy(row, tmp_path):
 
 
 @pytest.mark.tier(REDIS_62.tier)
-def test_redis_62_is_verified_and_refused_where_it_cannot_work(tmp_path):
+def test_redis_62_passes_verify_but_is_rejected_where_unsupported(tmp_path):
     up = sturdis("up", "--ephemeral", "--server", REDIS_62.server)
     assert error_code(up) == "server.too_old"
     with (

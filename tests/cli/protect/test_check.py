@@ -110,7 +110,7 @@ def test_read_only_user_gets_export_mode_but_cannot_restore(server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("content", ["stream", "exports", "photos"])
-def test_refuses_a_location_that_is_taken(server, tmp_path, content):
+def test_rejects_backup_location_of_another_server(server, tmp_path, content):
     store = open_store(str(tmp_path / "backup"))
     with start_server(tmp_path / "other", *SETTINGS) as other:
         if content == "stream":
@@ -158,7 +158,7 @@ def test_reports_invalid_variable_before_starting(tmp_path, name, value):
     assert not (tmp_path / "backup").exists()
 
 
-def test_refuses_the_state_directory_of_another_server(server, tmp_path):
+def test_rejects_the_state_directory_of_another_server(server, tmp_path):
     with StateFolder(tmp_path / "state") as folder:
         folder.save(WatchState("redis://other:6379"))
         rows = check(server, tmp_path, STURDIS_STATE=str(folder.path))

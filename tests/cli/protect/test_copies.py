@@ -45,7 +45,7 @@ def wait_for_jobs(environment, jobs):
 
 
 @pytest.mark.parametrize("exports", MODES)
-def test_refuses_a_copy_across_restarts_of_both_deployments(create, store):
+def test_rejects_a_copy_across_restarts_of_both_deployments(create, store):
     production = create("production")
     jobs = start_with_jobs(production, store)
     with hook() as receiver:
@@ -72,7 +72,7 @@ def test_refuses_a_copy_across_restarts_of_both_deployments(create, store):
 
 @pytest.mark.parametrize("exports", [False, pytest.param(True, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("has_owner", [False, pytest.param(True, marks=pytest.mark.thorough)])
-def test_production_reclaims_the_backup_from_an_unrecognized_copy(create, store, has_owner):
+def test_production_takes_backup_back_from_unrecognized_clone(create, store, has_owner):
     production = create("production")
     jobs = start_with_jobs(production, store)
     production.instance.stop()
@@ -127,7 +127,7 @@ def test_restores_nothing_into_an_older_snapshot_under_another_name(create, stor
 
 
 @pytest.mark.parametrize("exports", MODES)
-def test_refuses_a_copy_that_first_starts_while_production_is_redeployed(create, store):
+def test_rejects_a_copy_that_first_starts_while_production_is_redeployed(create, store):
     production = create("production")
     copy = create("copy")
     start_with_jobs(production, store)

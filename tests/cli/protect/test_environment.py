@@ -55,7 +55,7 @@ def test_guide_and_examples_use_only_documented_variables():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_missing_or_doubled_letter_is_reported(seed):
+def test_warns_about_misspelled_variable_names(seed):
     generator = random.Random(seed)  # noqa: S311
     for name in list_documented_names():
         if name.startswith(PREFIX):

@@ -218,7 +218,7 @@ def test_pod_avoids_the_node_of_the_example_redis():
 
 
 @pytest.mark.tier("compose")
-def test_a_service_can_depend_on_the_health_check(project):
+def test_service_can_depend_on_the_health_check(project):
     add_sturdis(project)
     (dependency,) = read_guide_lines("depends_on:")
     override = (*read_guide_lines("include:"), f"services: {{worker: {{image: w, {dependency}}}}}")

@@ -27,7 +27,7 @@ def is_healthy(instance):
 @pytest.mark.tier("node")
 @pytest.mark.tier("proc")
 @pytest.mark.parametrize("exports", [False, True])
-def test_is_ready_only_once_the_jobs_are_back(tmp_path, exports):
+def test_readiness_passes_only_after_restore(tmp_path, exports):
     store = open_store(str(tmp_path / "backup"))
     variables = {
         "STURDIS_BACKUP": str(store),
@@ -52,7 +52,7 @@ def test_is_ready_only_once_the_jobs_are_back(tmp_path, exports):
 @pytest.mark.parametrize(
     ("failure", "limit"), [(None, MAX_WAIT_SECONDS), ("the bucket is down", MAX_FAILING_SECONDS)]
 )
-def test_passes_after_a_deadline_that_starts_again_for_each_server(failure, limit):
+def test_readiness_deadline_resets_for_each_new_server(failure, limit):
     stand_in = SimpleNamespace(
         refusal=None, failure=failure, checked_run_id="old", now=0, run_id=""
     )

@@ -152,7 +152,7 @@ def test_backup_process_is_restarted_and_never_orphaned(tmp_path, server, variab
 
 @pytest.mark.slow
 @pytest.mark.tier("s3")
-def test_bucket_that_hangs_during_a_deployment_stops_no_alert(
+def test_hanging_bucket_does_not_block_alerts_during_deployment(
     tmp_path, server, receiver, variables
 ):
     with s3_server(tmp_path / "s3") as bucket:

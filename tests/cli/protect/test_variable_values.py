@@ -133,7 +133,7 @@ def test_spaces_and_quotes_do_not_change_the_result(name):
 
 
 @pytest.mark.parametrize("name", sorted(SAMPLES.keys() - ALLOW_REFERENCES))
-def test_unexpanded_reference_is_refused_without_showing_the_value(name):
+def test_unexpanded_reference_is_rejected_without_showing_the_value(name):
     read, _value = SAMPLES[name]
     os.environ[name] = "${{s3cret.URL}}"
     with pytest.raises((UsageError, SettingsError)) as exc_info:
@@ -151,7 +151,7 @@ def test_blank_option_variables_are_unset(blank):
     assert read_options() == expected
 
 
-def test_passwords_are_literal():
+def test_password_variables_are_not_trimmed_or_unquoted():
     password = ' "${x}" '
     assert read_target(REDIS_PASSWORD=password).address.password == password
     os.environ["AWS_SECRET_ACCESS_KEY"] = password
@@ -202,7 +202,7 @@ def test_lists_accept_any_separator(parse, items):
         ("STURDIS_MEMORY_LIMIT", "512"),
     ],
 )
-def test_ambiguous_value_is_refused(name, value):
+def test_ambiguous_value_is_rejected(name, value):
     read, _value = SAMPLES[name]
     os.environ[name] = value
     with pytest.raises(UsageError, match=name) as exc_info:
@@ -210,7 +210,7 @@ def test_ambiguous_value_is_refused(name, value):
     assert "s3cret" not in exc_info.value.why
 
 
-def test_option_and_file_are_split_like_the_variable(tmp_path):
+def test_option_and_file_values_are_split_like_variable(tmp_path):
     (tmp_path / "urls").write_text(f"# team\r\n{URL}/1, '{URL}/2'\r\n")
     urls = read_urls([f"@urls,{URL}/3"], "STURDIS_NOTIFY")
     assert urls == [f"{URL}/{number}" for number in (1, 2, 3)]
@@ -224,7 +224,7 @@ def test_size_units_match_redis_and_kubernetes():
 @pytest.mark.parametrize(
     ("value", "advice"), [("3m", "90d"), ("3 M", "3min"), ("1m15d", "30d"), ("90", "90d")]
 )
-def test_ambiguous_retention_is_refused_with_advice(value, advice):
+def test_ambiguous_retention_is_rejected_with_advice(value, advice):
     result = sturdis("protect", "--keep", value)
     assert result.returncode == 2
     assert advice in result.stderr

@@ -268,7 +268,7 @@ def test_second_backup_process_never_stops_the_first(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_path):
+def test_another_server_is_rejected_unless_it_has_replaced_the_first(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     other = start_server(tmp_path / "other", *SETTINGS)
     with live as server, other as second:
@@ -325,7 +325,7 @@ def test_moved_server_continues_its_backup(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_chain_is_closed_once_despite_repeated_failures(store, tmp_path):
+def test_repeated_failures_end_chain_only_once(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             archiver.next(InSync)
@@ -348,7 +348,7 @@ def test_chain_is_closed_once_despite_repeated_failures(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_every_flipped_bit_is_found(store, tmp_path):
+def test_verify_detects_any_flipped_bit(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(InSync)

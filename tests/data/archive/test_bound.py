@@ -24,7 +24,7 @@ def try_write(server, key):
 
 
 @pytest.mark.slow
-def test_writes_are_refused_until_the_store_recovers(tmp_path):
+def test_writes_are_rejected_until_the_store_recovers(tmp_path):
     archive_dir = tmp_path / "archive"
     store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "live", *BOUNDED) as server:

@@ -157,7 +157,7 @@ def test_time_like_number_is_an_offset_only_at_a_command_boundary(backup_env):
     assert f"--to {(end - 1) // 100}:{(end - 1) % 100:02}. " in result.stderr
 
 
-def test_resume_hint_names_the_replaced_server(backup_env):
+def test_resume_hint_shows_replaced_server(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(InSync)
         backup_env.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)

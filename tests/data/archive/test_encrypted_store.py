@@ -124,7 +124,7 @@ def test_damage_is_never_reported_as_a_wrong_key(store, folder, size):
 
 
 @pytest.mark.parametrize("has_marker", [True, False])
-def test_a_missing_or_wrong_key_is_never_damage(store, folder, tmp_path, has_marker):
+def test_missing_or_wrong_key_is_never_damage(store, folder, tmp_path, has_marker):
     store.create(EARLY, b"secret")
     if not has_marker:
         store.remove(layout.MARKER_FILENAME)
@@ -167,7 +167,7 @@ def test_key_of_another_command_does_not_encrypt_a_plain_store(folder, key):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_new_key_replaces_the_old_one_in_any_order(store, folder, key, tmp_path, order):
+def test_new_key_replaces_the_old_one_in_any_order(store, folder, key, tmp_path, order):
     new = Key(tmp_path / "new")
     safe = Key(tmp_path / "safe")
     store.create(EARLY, b"early")

@@ -49,7 +49,7 @@ def assert_states_limit(findings):
     assert "restore" not in finding.do
 
 
-def test_a_closed_loss_does_not_cover_an_unobserved_flush(site):
+def test_closed_loss_does_not_cover_an_unobserved_flush(site):
     with site.backed_up():
         site.plant("mails", 3)
         site.server.call("FLUSHALL")

@@ -125,7 +125,7 @@ def test_reconnects_dead_link_but_keeps_idle_link(server, store):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["", layout.SNAPSHOT_SUFFIX, layout.RECORD_SUFFIX])
-def test_a_write_is_acknowledged_only_when_it_can_be_restored(lost, server, store, tmp_path):
+def test_write_is_acknowledged_only_when_it_can_be_restored(lost, server, store, tmp_path):
     with archiving(server, store) as archiver:
         archiver.next(InSync)
         write(server, "SET", "first", 1)
@@ -254,7 +254,7 @@ def test_detects_key_count_dropping_below_half(after, before, expected):
         (("REPLICAOF", LOOPBACK, "0"), "the server is a replica"),
     ],
 )
-def test_max_loss_is_refused_unless_the_server_enforces_it(settings, why, server):
+def test_max_loss_is_rejected_unless_the_server_enforces_it(settings, why, server):
     address = Address(LOOPBACK, server.port)
     server.call("CONFIG", "SET", "min-replicas-to-write", 1, "min-replicas-max-lag", 1)
     run.require_max_loss_settings(address, 5)
@@ -264,7 +264,7 @@ def test_max_loss_is_refused_unless_the_server_enforces_it(settings, why, server
     assert why in exc_info.value.why
 
 
-def test_suggests_exports_when_replication_is_refused(server, store):
+def test_suggests_exports_when_replication_is_rejected(server, store):
     server.call("ACL", "SETUSER", "default", "-psync")
     with pytest.raises(SturdisError) as exc_info:
         run.run(make_target(server), str(store), print, threading.Event())

@@ -25,7 +25,7 @@ def test_object_name_encodes_its_position(place, count):
     assert chain.segments == (stored,)
 
 
-def test_segments_that_were_merged_count_once():
+def test_merged_segments_are_not_counted_twice():
     def names(*objects: tuple[int, int]):
         return [
             (f"{CHAIN}/{SegmentObject(StreamPosition(number, 0, 0), count)}", 0)
@@ -45,12 +45,12 @@ def test_segments_that_were_merged_count_once():
 
 
 @given(st.lists(PLACES, min_size=2))
-def test_names_sort_by_position(places):
+def test_reports_sort_by_position(places):
     usual = [place for place in places if place.number < 10**8 and place.offset < 10**15]
     assert [str(place) for place in sorted(usual)] == sorted(map(str, usual))
 
 
-def test_snapshot_counts_only_with_its_record():
+def test_snapshot_without_metadata_is_ignored():
     begun = (f"{CHAIN}/{layout.CHAIN_START_MARKER}", 0)
     place = StreamPosition(1, 0, 0)
     snapshot = (f"{CHAIN}/{place}{layout.SNAPSHOT_SUFFIX}", 9)
@@ -97,7 +97,7 @@ def test_segment_header_fits_the_length_limit():
     assert len(longest.encode_line()) <= layout.MAX_HEADER_BYTES
 
 
-def test_an_object_is_split_into_its_segments():
+def test_object_is_split_into_its_segments():
     first = HEAD.encode_line() + b"body\r\nmore"
     second = HEAD.encode_line() + b"#STURDIS x"
     assert list(layout.split("name", first + second)) == [

@@ -19,7 +19,7 @@ class NoReplacing(FolderStore):
 
 
 @pytest.mark.parametrize("is_on", [True, False])
-def test_only_an_admitted_process_changes_auto_restore(tmp_path, is_on):
+def test_only_backup_owner_can_change_auto_restore_setting(tmp_path, is_on):
     store = FolderStore(tmp_path)
     for before, auto_restore in ((None, is_on), (is_on, not is_on)):
         lease = Lease(store, auto_restore=auto_restore)

@@ -34,13 +34,13 @@ def resolve(value):
         "./%BUCKET%", "'./b", './b"', "./b,", "./b # production",
     ],
 )  # fmt: skip
-def test_refuses_a_mistyped_location(value):
+def test_rejects_a_mistyped_location(value):
     with pytest.raises(UsageError, match=NAME) as exc_info:
         resolve(value)
     assert "s3cret" not in exc_info.value.why
 
 
-def test_new_relative_path_is_refused_only_with_bucket_settings(tmp_path):
+def test_new_relative_path_is_rejected_only_with_bucket_settings(tmp_path):
     result = sturdis("archive", "status", env=os.environ | {NAME: "shop/jobs"})
     assert result.returncode == 2
     assert "s3://shop/jobs" in result.stderr

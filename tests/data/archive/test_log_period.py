@@ -13,7 +13,7 @@ from tests.support.running import sturdis
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded")]
 
 
-def test_reads_only_the_period(tmp_path):
+def test_log_reads_only_requested_time_range(tmp_path):
     with ExitStack() as stack:
         env = StreamEnv(tmp_path, stack)
         for _chain in range(2):

@@ -50,7 +50,7 @@ def test_staged_job_counts_as_restored_only_once_listed():
     assert lost.jobs == 0
 
 
-def test_any_job_of_a_scheduler_replaces_its_lost_one():
+def test_new_scheduler_job_resolves_lost_scheduler_job():
     lost = LostQueue(MAILS)
     lost.add(b"repeat:nightly:100", NOW)
     lost.mark_present(b"repeat:hourly:200", NOW)
@@ -123,7 +123,7 @@ def test_counts_each_job_whose_id_ends_in_its_timestamp(is_renamed):
 
 
 @pytest.mark.pure
-def test_a_new_job_with_the_same_timestamp_does_not_replace_a_lost_custom_id():
+def test_new_job_with_the_same_timestamp_does_not_replace_a_lost_custom_id():
     lost = LostQueue(Queue("bull", "mails"))
     lost.add(b"ann", 5)
     lost.mark_present(b"bob", 5)

@@ -103,7 +103,7 @@ def test_tracks_each_queue_and_loss_separately(backup_env):
     assert backup_env.prune() == 0
 
 
-def test_the_advice_to_accept_one_loss_keeps_the_other(backup_env):
+def test_advice_to_accept_one_loss_keeps_the_other(backup_env):
     for name, jobs in (("orders", 100), ("scratch", 5)):
         with backup_env.backed_up():
             backup_env.plant(name, jobs)
@@ -119,7 +119,7 @@ def test_the_advice_to_accept_one_loss_keeps_the_other(backup_env):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq", "bull"])
-def test_older_data_is_a_loss_and_identical_data_is_not(backup_env, package):
+def test_restart_with_older_data_is_a_loss_but_same_data_is_not(backup_env, package):
     delayed = f"{{ delay: {HOUR_MS} }}"
     with backup_env.backed_up():
         backup_env.app(build_add_script("large", 60) + build_add_script("mails", 5), package)
@@ -165,7 +165,7 @@ def test_jobs_that_a_rollback_has_kept_or_run_are_not_missing(backup_env):
 @pytest.mark.parametrize(
     ("flush", "lost"), [("FLUSHDB", {"small": 2}), ("flushall", {"large": 100, "small": 2})]
 )
-def test_a_flush_is_a_loss(backup_env, flush, lost):
+def test_flush_is_a_loss(backup_env, flush, lost):
     with backup_env.backed_up():
         backup_env.plant("large", 100)
         backup_env.plant("small", 2, db=3)

@@ -128,7 +128,7 @@ def test_failed_restore_test_fails_status_and_requests_a_new_chain(server, store
     assert "is damaged" in run.status(str(store), None).problems[0]
 
 
-def test_names_the_permissions_that_a_restore_test_needs(server, store):
+def test_reports_permissions_that_a_restore_test_needs(server, store):
     permissions = ("+psync", "+replconf", "+ping", "+info")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", *permissions)
     with archiving(server, store) as archiver:
@@ -180,7 +180,7 @@ def test_bounded_loss_waits_an_hour_after_a_snapshot_that_cannot_be_written(stor
     assert pause == maintenance.RETRY_SECONDS
 
 
-def test_the_child_gets_its_request_even_if_the_first_poll_times_out(store):
+def test_child_gets_its_request_even_if_the_first_poll_times_out(store):
     class StalledChild(subprocess.Popen):
         """A stand-in for a stall: the first poll times out before it sends its input."""
 
@@ -202,7 +202,7 @@ def test_the_child_gets_its_request_even_if_the_first_poll_times_out(store):
     "options",
     [("--keep", "1d", "--no-snapshots"), ("--sentinel", "x"), ("--serve", "0", "--adopt")],
 )
-def test_an_option_without_effect_is_refused(options, store):
+def test_option_without_effect_is_rejected(options, store):
     result = sturdis("archive", "run", *options, f"redis://{LOOPBACK}:1", str(store))
     assert error_code(result) == "usage"
     assert "would have no effect" in result.stderr

@@ -44,7 +44,7 @@ def store(link, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_download_outlasts_the_timeout_and_resumes_by_range(fault, link, store):
+def test_slow_download_continues_past_timeout_and_resumes(fault, link, store):
     store.create("large", LARGE)
     link.fault, link.after, link.times = fault, len(LARGE) // 3, 2
     assert b"".join(store.read("large")) == LARGE
@@ -53,7 +53,7 @@ def test_a_download_outlasts_the_timeout_and_resumes_by_range(fault, link, store
 
 
 @pytest.mark.slow
-def test_a_download_that_makes_progress_survives_any_number_of_drops(link, store):
+def test_download_that_makes_progress_survives_any_number_of_drops(link, store):
     store.create("large", LARGE)
     link.fault = "dropping"
     link.after = 200_000
@@ -62,7 +62,7 @@ def test_a_download_that_makes_progress_survives_any_number_of_drops(link, store
     assert link.hits > 10
 
 
-def test_a_download_does_not_mix_two_versions_of_an_object(link, store):
+def test_download_does_not_mix_two_versions_of_an_object(link, store):
     store.create("large", LARGE)
     link.fault, link.after = "silent", len(LARGE) // 3
     chunks = store.read("large")

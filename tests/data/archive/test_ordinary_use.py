@@ -111,7 +111,7 @@ def test_alerts_on_bull_empty_but_not_on_routine_calls(backup_env, call, expecte
 
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("seed", range(3))
-def test_a_flush_of_bull_is_one_loss(backup_env, seed):
+def test_flush_of_bull_is_one_loss(backup_env, seed):
     rng = random.Random(seed)  # noqa: S311
     names = [f"q{number}" for number in range(5)]
     options = [DELAYED, "{}", "{ jobId: `own-${serial}${Date.now()}` }"]
@@ -177,7 +177,7 @@ def test_allowed_drain_does_not_alert_but_flush_does(backup_env):
 
 
 @both_kinds
-def test_a_dry_run_lists_the_same_losses(backup_env):
+def test_dry_run_lists_the_same_losses(backup_env):
     backup_env.app(build_add_script("mails", 3))
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")

@@ -53,13 +53,13 @@ def generate_situations(count=3000):
         yield generate("new"), evidence
 
 
-def test_always_admits_the_owners_server():
+def test_original_server_can_always_continue_backup():
     for candidate, evidence in generate_situations():
         same_server = replace(candidate, run_ids=evidence.owner.run_ids)
         assert decide(same_server, evidence).action == "admit"
 
 
-def test_always_returns_the_backup_to_a_server_that_was_assumed_gone():
+def test_returning_original_server_regains_backup():
     for candidate, evidence in generate_situations():
         assert decide(candidate, replace(evidence, predecessor=candidate)).action == "reclaim"
 
@@ -147,7 +147,7 @@ SITUATIONS = {
 
 
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_decides_typical_situations(situation):
+def test_ownership_decisions_for_common_scenarios(situation):
     fields, facts, action = SITUATIONS[situation]
     evidence = OwnershipEvidence(**{"owner": OWNER, "answer": "none"} | facts)
     assert decide(identify("new", **fields), evidence).action == action
@@ -163,7 +163,7 @@ def test_decides_typical_situations(situation):
         ("store", {"predecessor": DeploymentIdentity(name="store")}, "admit"),
     ],
 )
-def test_decides_by_name_if_the_server_hides_its_ids(name, facts, action):
+def test_ownership_falls_back_to_name_without_server_ids(name, facts, action):
     defaults = {"owner": DeploymentIdentity(name="shop"), "answer": "server up"}
     assert (
         decide(DeploymentIdentity(name=name), OwnershipEvidence(**defaults | facts)).action

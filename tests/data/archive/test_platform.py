@@ -115,7 +115,7 @@ def test_second_backup_process_exits_after_timeout(backup_env):
 
 
 @pytest.mark.slow
-def test_the_heartbeat_waits_for_a_current_backup_and_reports_its_failure():
+def test_heartbeat_waits_for_a_current_backup_and_reports_its_failure():
     answers = iter([False, False, True])
     notices = SimpleQueue()
     unanswered = []
@@ -132,7 +132,7 @@ def test_the_heartbeat_waits_for_a_current_backup_and_reports_its_failure():
 @embedded
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [(), ("--exports",)])
-def test_thrifty_mode_announces_far_fewer_uploads(backup_env, kind):
+def test_thrifty_mode_estimates_fewer_uploads(backup_env, kind):
     backup_env.plant("mails", 1)
     uploads = []
     for mode in ("--no-thrifty", "--thrifty"):
@@ -172,7 +172,7 @@ def test_unexpected_error_in_the_journal_ends_the_backup_process(backup_env):
 @pytest.mark.tier("node")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [(), ("--exports",)])
-def test_the_documented_rule_reports_each_loss_but_no_intended_drain(backup_env, kind, tmp_path):
+def test_documented_rule_reports_each_loss_but_no_intended_drain(backup_env, kind, tmp_path):
     manual = (tiers.ROOT / "docs/backup.md").read_text()
     (spec,) = re.findall(r"(?s)```yaml\n(.*?)```", manual)
     (tmp_path / "sturdis.yaml").write_text(spec)

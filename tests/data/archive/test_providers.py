@@ -152,7 +152,7 @@ def test_stores_objects_and_detects_atomic_create(provider, guarded):
     ],
     ids=["create", "list", "read"],
 )
-def test_a_bucket_in_another_region_is_reported_with_the_variable_to_set(provider, use):
+def test_bucket_in_another_region_is_reported_with_the_variable_to_set(provider, use):
     with serve_fake_s3(provider) as server:
         os.environ.update(KEYS)
         with pytest.raises(ArchiveError) as exc_info:
@@ -164,7 +164,7 @@ def test_a_bucket_in_another_region_is_reported_with_the_variable_to_set(provide
     assert server.objects == {"/bucket/a/one": b"first"}
 
 
-def test_the_region_is_found_behind_a_private_ca(tmp_path):
+def test_region_is_found_behind_a_private_ca(tmp_path):
     authority = Authority(tmp_path / "authority")
     with serve_fake_s3("redirects", authority.certificate("s3", LOOPBACK)):
         os.environ.update(KEYS, AWS_CA_BUNDLE=authority.ca, AWS_REGION="us-west-2")
@@ -174,7 +174,7 @@ def test_the_region_is_found_behind_a_private_ca(tmp_path):
 
 
 @pytest.mark.parametrize("header", ["", "$(not a region)"])
-def test_a_redirect_without_a_valid_region_still_names_the_variable(header):
+def test_redirect_without_a_valid_region_still_shows_variable(header):
     with serve_fake_s3("redirects") as server:
         server.region_header = header
         os.environ.update(KEYS)
@@ -255,7 +255,7 @@ def test_credentials_come_from_variables_or_else_a_profile(environ, signer, tmp_
     assert server.signers == [signer]
 
 
-def test_a_profile_names_the_endpoint(tmp_path):
+def test_reads_endpoint_from_aws_profile(tmp_path):
     write_profiles(tmp_path, f"http://{LOOPBACK}:9")
     environ = {
         name: os.environ[name] for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
@@ -323,7 +323,7 @@ def test_assumes_role_with_web_identity_and_private_ca(tmp_path):
         ("gs", "GOOGLE_SERVICE_ACCOUNT_KEY", '"secret"'),
     ],
 )  # fmt: skip
-def test_a_mistyped_or_empty_variable_is_named_before_any_request(scheme, name, value):
+def test_mistyped_or_empty_variable_is_named_before_any_request(scheme, name, value):
     nowhere = f"http://{LOOPBACK}:1"
     os.environ.update(
         AWS_ENDPOINT_URL=nowhere,

@@ -64,7 +64,7 @@ def test_rejects_a_limit_that_is_not_a_size():
         memory_guard.parse_configured_limit({LIMIT_ENV_VAR: "lots"})
 
 
-def test_starts_only_with_memory_to_spare():
+def test_temporary_server_starts_only_with_enough_memory():
     generator = random.Random(92)  # noqa: S311
     for _ in range(1000):
         limit, used, size = (generator.randrange(1 << generator.randint(24, 34)) for _ in range(3))
@@ -75,7 +75,7 @@ def test_starts_only_with_memory_to_spare():
         assert not restore_memory.describe_shortage(size, None)
 
 
-def test_predicts_from_info():
+def test_estimates_restore_memory_from_info():
     info = {"used_memory": str(4 << 50)}
     with pytest.raises(ServerError) as raised:
         restore_memory.require_memory(restore_memory.get_data_size(info))
@@ -85,7 +85,7 @@ def test_predicts_from_info():
 
 
 @pytest.mark.tier("embedded")
-def test_guard_kills_a_server_when_memory_runs_low(tmp_path):
+def test_temporary_server_is_killed_when_memory_runs_low(tmp_path):
     budgets = [MemoryBudget(512 * MIB, 80 * MIB, "the limit")]
     binary = servers.choose_server(binaries.iter_candidates(None, None)).server.path
     with (

@@ -28,7 +28,7 @@ def test_crash_loop_forks_at_most_14_times_in_an_hour(seed):
 
 
 @pytest.mark.parametrize(("stored_id", "is_delayed"), [("old", False), ("", True)])
-def test_restart_ends_the_backoff_unless_the_snapshot_was_not_stored(stored_id, is_delayed):
+def test_server_restart_resets_resync_backoff_after_successful_snapshot(stored_id, is_delayed):
     history = ResyncHistory(count=5, requested_ms=NOW, replication_id=stored_id)
     delay = resyncs.compute_delay(history, {"master_replid": "new"}, NOW, FIRST_DELAY_SECONDS)
     assert bool(delay) == is_delayed

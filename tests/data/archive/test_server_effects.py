@@ -178,7 +178,7 @@ def test_forks_once_for_a_snapshot_that_does_not_fit(server, store):
         assert archiver.next(InSync).anew
 
 
-def test_does_not_fork_a_server_that_is_refused(tmp_path, server, store):
+def test_does_not_fork_a_server_that_is_rejected(tmp_path, server, store):
     with archiving(server, store) as archiver:
         archiver.next(InSync)
     with start_server(tmp_path / "other", *SETTINGS) as other, archiving(other, store) as refused:

@@ -64,7 +64,7 @@ def test_settings_take_precedence_over_version(version, aof_enabled, config, ris
 @pytest.mark.slow
 @pytest.mark.tier(REDIS_62.tier)
 @pytest.mark.parametrize("setting", ["--repl-diskless-sync", "--rdb-del-sync-files"])
-def test_safe_settings_leave_no_file(setting, home):
+def test_safe_settings_leave_no_stale_snapshot(setting, home):
     with (
         start_redis_62(home, setting, "yes") as server,
         archiving(server.port, open_store(str(home / "store"))) as archiver,

@@ -119,7 +119,7 @@ def test_status_fails_until_the_user_has_the_documented_permissions(server, stor
 
 @pytest.mark.slow
 @embedded
-def test_status_fails_without_a_temporary_server_and_its_advice_runs(server, store, tmp_path):
+def test_status_fails_with_working_advice_if_no_server_is_installed(server, store, tmp_path):
     (tmp_path / "password").write_text("secret")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", "+@all", "~*")
     args = (get_url(server, "backup@"), str(store), "--password-file", str(tmp_path / "password"))
@@ -191,7 +191,7 @@ def test_snapshots_continue_after_a_loss_and_pruning_keeps_it(server, store):
 
 
 @embedded
-def test_time_refers_to_the_corrected_clock(server, store):
+def test_restore_time_uses_corrected_clock(server, store):
     def moment():
         now = clock.now_ms()
         wait_until(lambda: clock.now_ms() > now + 1, "the clock has advanced")

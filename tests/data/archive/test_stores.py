@@ -90,7 +90,7 @@ def test_restores_encrypted_multipart_snapshot(store, tmp_path):
     assert plain == [layout.MARKER_FILENAME]
 
 
-def test_lists_after_any_name(store):
+def test_lists_objects_after_given_name(store):
     names = ["1/01-a", "1/02-a", "1/accepted", "1/accepted-f", "2/01-a", "a.json", "b/c/d", "b/e"]
     for name in names:
         store.create(name, b"x")
@@ -143,7 +143,7 @@ def test_large_object_round_trips(store):
 
 
 @pytest.mark.slow
-def test_an_upload_that_fails_leaves_nothing(store):
+def test_upload_that_fails_leaves_nothing(store):
     def broken():
         yield b"x" * 20_000_000
         raise ConnectionResetError("the server is gone")

@@ -28,7 +28,7 @@ def feed_chunks(*chunks: bytes, db: int = 0) -> ReplicationBuffer:
 
 @pytest.mark.slow
 @given(UNITS, CUTS, st.integers(0, 10_000))
-def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
+def test_returns_only_complete_transactions_for_any_chunking(units, cuts, end):
     data = b"".join(units)[:end]
     pending = feed_chunks(*split_at(data, cuts))
     safe = scan([data]).safe_end
@@ -89,7 +89,7 @@ def test_rejects_malformed_commands(wrong):
 
 @pytest.mark.slow
 @given(UNITS)
-def test_every_command_is_read_with_its_unit_and_database(units):
+def test_parses_each_command_with_its_transaction_and_database(units):
     body = wire.encode_select(3) + b"".join(units)
     parsed = list(wire.parse_commands(body))
     assert b"".join(command(*parsed_command.words) for parsed_command in parsed) == body

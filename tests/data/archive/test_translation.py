@@ -62,7 +62,7 @@ def test_tracks_keys_that_require_newer_server(lines, left_out):
 
 
 @pytest.mark.pure
-def test_a_newer_key_replaces_the_key_that_it_is_renamed_to():
+def test_newer_key_replaces_the_key_that_it_is_renamed_to():
     result = translate(Translator(), "SET b 1", "ARSET a 0 x", "RENAME a b")
     assert result == ["SET b 1", "SELECT 0", "DEL b", "SELECT 0"]
 
@@ -72,7 +72,7 @@ def test_a_newer_key_replaces_the_key_that_it_is_renamed_to():
     ("index", "left_out"),
     [(b"", ()), (b"\x05" + string(b"books"), ("data of the module ft_index0",))],
 )
-def test_a_module_counts_only_if_it_holds_data(index, left_out):
+def test_module_is_required_only_if_it_has_data(index, left_out):
     module = b"\xf7" + SEARCH_MODULE + b"\x02\x01\x02\x00" + index + END_OF_MODULE
     translator = Translator()
     snapshot = b"".join(
@@ -83,7 +83,7 @@ def test_a_module_counts_only_if_it_holds_data(index, left_out):
 
 
 @pytest.mark.pure
-def test_a_hash_of_redis_8_10_gets_the_fields_of_its_template():
+def test_hash_of_redis_8_10_gets_the_fields_of_its_template():
     template = b"\xf2\x07\x02" + string(b"data") + string(b"name")
     job = EXPIRY + record(30, b"job", listpack(7, b"{}", b"mail"))
     snapshot = b"".join(Translator().translate_snapshot(rdb(b"REDIS0015", template, SELECT_0, job)))
@@ -95,7 +95,7 @@ def test_a_hash_of_redis_8_10_gets_the_fields_of_its_template():
 @pytest.mark.parametrize(
     ("newer", "readable"), [(b"REDIS0017", b"REDIS0011"), (b"VALKEY081", b"VALKEY080")]
 )
-def test_a_newer_format_is_relabelled_only_if_all_its_records_are_known(newer, readable):
+def test_newer_format_is_relabelled_only_if_all_its_records_are_known(newer, readable):
     known = (SELECT_0, jobs(range(2)))
     assert b"".join(Translator().translate_snapshot(rdb(newer, *known))) == rdb(readable, *known)
     for unknown in (record(99, b"key", string(b"value")), b"\xe9\x00"):
@@ -104,7 +104,7 @@ def test_a_newer_format_is_relabelled_only_if_all_its_records_are_known(newer, r
 
 
 @pytest.mark.tier("embedded")
-def test_the_dump_of_a_newer_valkey_is_restored(tmp_path):
+def test_dump_of_a_newer_valkey_is_restored(tmp_path):
     body = b"\x00" + string(b"value") + (81).to_bytes(2, "little")
     payload = body + crc64(body).to_bytes(8, "little")
     restore = hiredis.pack_command((b"RESTORE", b"key", b"0", payload))
@@ -113,7 +113,7 @@ def test_the_dump_of_a_newer_valkey_is_restored(tmp_path):
 
 
 @pytest.mark.pure
-def test_a_key_with_metadata_of_a_module_is_kept_and_named():
+def test_key_with_metadata_of_a_module_is_kept_and_named():
     metadata = b"\xf3\x01abcd\x02\x01" + END_OF_MODULE
     key = record(0, b"key", string(b"value"))
     translator = Translator()
@@ -125,7 +125,7 @@ def test_a_key_with_metadata_of_a_module_is_kept_and_named():
 
 
 @pytest.mark.tier("embedded")
-def test_the_shared_commands_are_those_of_the_embedded_server(tmp_path):
+def test_shared_command_list_matches_embedded_server(tmp_path):
     with start_server(tmp_path) as server, RedisConnection(Address(LOOPBACK, server.port)) as conn:
         unknown = [
             name
@@ -149,7 +149,7 @@ def replay(body, folder):
 
 
 @pytest.mark.tier("embedded")
-def test_persisted_field_outlives_its_old_expiry(tmp_path):
+def test_persisted_hash_field_does_not_expire(tmp_path):
     body = pack_commands(
         "HSET hash a 1 b 2",
         "HPEXPIREAT hash 1000 FIELDS 2 a b",

@@ -269,7 +269,7 @@ def test_omits_a_partial_write(data):
 @pytest.mark.parametrize(
     ("name", "right"), [(INCREMENT, b"*3"), ("appendonlydir/appendonly.aof.1.base.rdb", b"ctime")]
 )
-def test_damage_is_not_copied(name, right, data):
+def test_copy_fails_on_damaged_files(name, right, data):
     before, _right, behind = (data / name).read_bytes().rpartition(right)
     (data / name).write_bytes(before + b"x" * len(right) + behind)
     with pytest.raises(DataError) as exc_info:

@@ -57,7 +57,7 @@ def test_expiring_fields_are_copied_to_valkey_without_a_full_sync(tmp_path):
 
 
 @pytest.mark.tier(REDIS_74.tier)
-def test_a_hash_whose_last_expiry_has_passed_is_still_copied(tmp_path):
+def test_hash_whose_last_expiry_has_passed_is_still_copied(tmp_path):
     with two_servers(tmp_path, REDIS_74.server) as (old, new):
         old.call_all([("HSET", "h", "a", 1, "b", 2), ("HPEXPIRE", "h", 1, "FIELDS", 1, "a")])
         wait_until(lambda: "subexpiry=0" in old.info("keyspace")["db0"], "the field has expired")
@@ -89,7 +89,7 @@ def test_lists_all_incompatible_data_at_once(tmp_path):
 
 
 @pytest.mark.tier(REDIS_62.tier)
-def test_a_managed_redis_62_is_copied_with_its_consumer_groups(tmp_path):
+def test_managed_redis_62_is_copied_with_its_consumer_groups(tmp_path):
     denied = ("CONFIG", "REPLICAOF", "SLAVEOF", "SYNC", "PSYNC", "MODULE")
     hidden = [word for name in denied for word in ("--rename-command", name, f"hidden-{name}")]
     with (
@@ -120,7 +120,7 @@ class TestTheWayBackToAnOlderRelease:
         assert back.returncode == 0, back.stderr
         assert old.call("HGETALL", "h") == (b"b", b"2")
 
-    def test_rejects_unsupported_data_and_succeeds_with_copy(self, moved):
+    def test_replication_rejects_unsupported_data_but_key_copy_succeeds(self, moved):
         old, new = moved
         new.call("HSETEX", "h", "EX", 9000, "FIELDS", 1, "token", "v")
         for options in ((), ("--copy",)):
@@ -143,7 +143,7 @@ class TestTheWayBackToAnOlderRelease:
         assert error_code(migrate(old, new, "--abort")) == "migrate.not_empty"
         assert new.call("HSET", "h", "later", 1) == 1
 
-    def test_fails_for_a_value_that_differs(self, moved):
+    def test_migration_fails_if_copied_value_differs(self, moved):
         old, new = moved
         with ThreadPoolExecutor() as background:
             with RedisConnection(Address(LOOPBACK, new.port)) as client:
@@ -227,7 +227,7 @@ class TestDragonflyByItsStandIn:
         assert old.call("GET", "since") == b"1"
         assert has_streams(old)
 
-    def test_functions_are_refused(self, servers):
+    def test_rejects_functions_that_destination_cannot_load(self, servers):
         old, _new, move = servers
         library = "#!lua name=mails\nredis.register_function('f', function() return 1 end)"
         old.call("FUNCTION", "LOAD", library)

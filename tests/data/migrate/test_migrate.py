@@ -96,7 +96,7 @@ def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, langua
         make_case("redis-8.0", "redis-7.0", "node"),  # which cannot replicate it: keys are copied
     ],
 )
-def test_clients_with_a_fixed_address_are_waited_for(source, target, language, tmp_path):
+def test_waits_for_clients_with_fixed_address(source, target, language, tmp_path):
     log = tmp_path / "log"
     with two_servers(tmp_path, source, target) as (old, new), ThreadPoolExecutor() as background:
         with load(old, log, language, rate=100.0, workers=0) as jobs:
@@ -176,7 +176,7 @@ MANAGED = tuple(
 
 
 @pytest.mark.slow
-def test_a_managed_server_is_copied_on_request(tmp_path):
+def test_managed_server_is_copied_on_request(tmp_path):
     with (
         start_server(tmp_path / "source", *MANAGED) as old,
         start_server(tmp_path / "target") as new,
@@ -266,7 +266,7 @@ LIBRARY = "#!lua name=mails\n{api}.register_function('answer', function() return
 
 
 @pytest.mark.slow
-def test_functions_are_copied_and_missing_users_named(tmp_path):
+def test_copies_functions_and_reports_missing_acl_users(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("FUNCTION", "LOAD", LIBRARY.format(api="redis"))
         old.call("ACL", "SETUSER", "alice", "on", "nopass", "+@all")
@@ -278,7 +278,7 @@ def test_functions_are_copied_and_missing_users_named(tmp_path):
 
 
 @pytest.mark.tier("redis-server")
-def test_functions_that_the_target_cannot_load_are_refused_before_the_move(tmp_path):
+def test_functions_that_the_target_cannot_load_are_rejected_before_the_move(tmp_path):
     with two_servers(tmp_path, target=ROWS["redis-7.0"].server) as (old, new):
         old.call("FUNCTION", "LOAD", LIBRARY.format(api="server"))
         add_job(old)
@@ -324,7 +324,7 @@ def start_forwarding(old: Server, new: Server, output: IO[str]) -> subprocess.Po
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
-def test_servers_with_tls_and_passwords_keep_their_own(tmp_path):
+def test_each_server_keeps_its_own_tls_and_password(tmp_path):
     authority = Authority(tmp_path / "authority")
     cert = authority.certificate("server", LOOPBACK)
     for name in ("old", "new"):

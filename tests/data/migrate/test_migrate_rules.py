@@ -173,7 +173,7 @@ def test_rollback_is_possible_until_confirmed():
     assert world.target.writes == world.acknowledged
 
 
-def test_empty_source_still_counts_as_the_active_server():
+def test_empty_source_is_still_treated_as_active_server():
     left = MigrationServerStatus(MigrationRole.CLOSED, replace(NOTE, turn=1, writer=Side.TARGET))
     assert (
         MigrationState(MigrationServerStatus(MigrationRole.PRIMARY, is_empty=True), left).writer
@@ -236,7 +236,7 @@ def test_partial_copy_is_not_resumed_after_new_writes():
     assert next_step(MigrationGoal.ABORT, begun) == MigrationStep(StepKind.PROMOTE, Side.SOURCE)
 
 
-def test_refuses_rollback_after_confirmation_and_restart():
+def test_rejects_rollback_after_confirmation_and_restart():
     world = make_world(MigrationGoal.CONFIRM)
     assert world.run(MigrationGoal.CONFIRM)
     world.restart(Side.SOURCE)
@@ -244,7 +244,7 @@ def test_refuses_rollback_after_confirmation_and_restart():
         world.run(MigrationGoal.ABORT)
 
 
-def test_refuses_confirmation_if_the_target_lost_its_data():
+def test_rejects_confirmation_if_the_target_lost_its_data():
     world = make_world(MigrationGoal.CONFIRM)
     world.target = Server()
     with pytest.raises(MigrateError, match="the new server is empty"):

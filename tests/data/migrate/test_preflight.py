@@ -166,7 +166,7 @@ def test_copies_keys_if_module_data_would_crash_the_target(source, target, copie
     assert survey.uses_copy == copies
 
 
-def test_keys_of_a_bundled_module_are_refused_for_a_pod():
+def test_keys_of_a_bundled_module_are_rejected_for_a_pod():
     source = replace(make_observed(), modules=REDIS_8)
     pod = replace(make_observed(), is_pod=True)
     inventory = Inventory((UnsupportedKeys("ReJSON-RL", 3, "user:1"),))

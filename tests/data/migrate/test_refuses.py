@@ -128,7 +128,7 @@ def test_rejects_target_that_cannot_process_a_job(source, target):
         target.call("ACL", "SETUSER", "default", "+@all")
 
 
-def test_a_dry_run_runs_no_job(source, target):
+def test_dry_run_runs_no_job(source, target):
     changes = target.info("persistence")["rdb_changes_since_last_save"]
     assert "a BullMQ test job on the new server" in migrate(source, target, "--dry-run").stdout
     assert target.info("persistence")["rdb_changes_since_last_save"] == changes

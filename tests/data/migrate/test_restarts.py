@@ -143,7 +143,7 @@ def test_advice_after_an_unexpected_promotion_empties_the_new_server(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_an_empty_read_only_new_server_is_checked_before_a_migration(tmp_path):
+def test_empty_read_only_new_server_is_checked_before_a_migration(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("SET", "moved", 1)
         new.call("REPLICAOF", *UNREACHABLE_MASTER)  # as after a sync that failed or was aborted

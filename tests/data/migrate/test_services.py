@@ -65,7 +65,7 @@ def test_parses_service_from_host_name(host, namespace):
     assert services.parse_service_host(host, "here") == Ref(SERVICE, "queue", namespace)
 
 
-def test_another_host_is_refused():
+def test_rejects_host_that_is_not_a_service():
     with pytest.raises(UsageError):
         services.parse_service_host("redis.example.com", "here")
 

@@ -98,7 +98,7 @@ def test_gives_up_if_no_data_arrives(tmp_path):
 
 
 @pytest.mark.parametrize("counter", SyncProgress.__struct_fields__)
-def test_only_a_rising_counter_is_progress(counter):
+def test_sync_progress_requires_increasing_byte_count(counter):
     progress = SyncProgress(**{counter: 1})
     assert progress.has_advanced_from(SyncProgress())
     assert not progress.has_advanced_from(progress)

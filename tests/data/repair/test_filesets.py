@@ -68,13 +68,13 @@ def test_distrusts_manifest_that_drops_a_needed_increment():
     assert get_loaded_names(file_set) == list(ALL)
 
 
-def test_files_win_over_a_manifest_from_after_the_rewrite():
+def test_prefers_files_on_disk_to_newer_manifest():
     file_set = find(MANIFEST, FIRST_BASE, FIRST)
     assert get_loaded_names(file_set) == [FIRST_BASE, FIRST]
     assert f"missing: {SECOND}, {THIRD}" in file_set.problem
 
 
-def test_files_win_over_a_manifest_from_before_the_rewrite():
+def test_prefers_files_on_disk_to_older_manifest():
     old = MANIFEST.replace(b".2.", b".1.").replace(b"seq 2", b"seq 1")
     old = old[: old.rindex(b"file")]
     assert get_loaded_names(find(old, BASE, SECOND)) == [BASE, SECOND]
@@ -105,7 +105,7 @@ def test_reports_missing_base_file_as_lost():
     assert file_set.base_lost is True
 
 
-def test_missing_increment_is_a_gap():
+def test_missing_incremental_file_is_reported_as_gap():
     file_set = find(MANIFEST, BASE, THIRD)
     assert get_loaded_names(file_set) == [BASE, THIRD]
     assert file_set.gap_before == frozenset({THIRD.encode()})

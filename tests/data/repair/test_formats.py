@@ -110,7 +110,7 @@ def test_every_command_after_damage_is_kept(row, tmp_path):
 
 @embedded
 @pytest.mark.tier("redis-6.2")
-def test_redis_6_aof_is_refused_until_converted(tmp_path):
+def test_redis_6_aof_is_rejected_until_converted(tmp_path):
     data = tmp_path / "data"
     with start_server(
         data, "--appendonly", "yes", server=matrix.BY_NAME["redis-6.2"].server
@@ -134,7 +134,7 @@ def test_redis_6_aof_is_refused_until_converted(tmp_path):
 
 
 @embedded
-def test_a_base_of_format_4_is_not_damaged(tmp_path):
+def test_base_of_format_4_is_not_damaged(tmp_path):
     data = write_folder(tmp_path, start_corpus.RDB_VERSION_4)
     assert not observe_files.inspect_data_dir(data).problems
     assert not damaged.repair(data, EMBEDDED).plan.is_needed
@@ -170,7 +170,7 @@ def test_corrects_byte_that_makes_a_base_look_like_a_command(first, tmp_path):
         (b"VALKEY080", b"VALKEY081"),
     ],
 )
-def test_a_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_path):
+def test_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_path):
     base = rdb(written, SELECT_0, jobs(range(9)))
     data = write_folder(tmp_path / "data", header + base[len(header) :])
     assert observe_files.inspect_data_dir(data).problems
@@ -219,7 +219,7 @@ def test_doctor_and_up_report_data_of_a_newer_server(name, tmp_path):
     assert "written by a newer server" in aof_guard.newer_base_error(data).what
 
 
-def test_a_damaged_base_is_not_blamed_on_a_newer_server(tmp_path):
+def test_damaged_base_is_not_blamed_on_a_newer_server(tmp_path):
     base = rdb(b"REDIS0011", SELECT_0, jobs(range(9)))
     assert (
         aof_guard.newer_base_error(write_folder(tmp_path, damaged.corrupt_bytes(base, 40))) is None
@@ -266,7 +266,7 @@ def test_repair_never_suggests_a_start_command_that_would_fail(case, tmp_path):
 
 @embedded
 @pytest.mark.parametrize("place", ["repair.json", f"{PARTS}/repaired.json"])
-def test_the_marker_of_a_newer_sturdis_is_refused_and_stays(place, tmp_path):
+def test_marker_of_a_newer_sturdis_is_rejected_and_stays(place, tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     (data / place).write_text('{"format": 2, "keep": ["another", "shape"]}')
     before = damaged.read_files(tmp_path)
@@ -281,7 +281,7 @@ def undo_repair(data):
 
 
 @embedded
-def test_a_marker_has_a_format_version_and_opens_without_one(tmp_path):
+def test_marker_has_a_format_version_and_opens_without_one(tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     damaged.repair(data, EMBEDDED)
     marker = json.loads((data / PARTS / "repaired.json").read_text())
@@ -293,7 +293,7 @@ def test_a_marker_has_a_format_version_and_opens_without_one(tmp_path):
 @pytest.mark.slow
 @embedded
 @pytest.mark.parametrize("has_manifest", [True, False])
-def test_a_repair_that_left_only_its_copy_is_undone_once(has_manifest, tmp_path):
+def test_undoes_legacy_repair_only_once(has_manifest, tmp_path):
     """The first release wrote no repaired.json."""
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     if not has_manifest:
@@ -309,7 +309,7 @@ def test_a_repair_that_left_only_its_copy_is_undone_once(has_manifest, tmp_path)
 
 
 @embedded
-def test_an_undone_repair_is_not_found_again_after_a_rewrite(tmp_path):
+def test_undone_repair_is_not_found_again_after_a_rewrite(tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     damaged.repair(data, EMBEDDED)
     assert undo_repair(data)

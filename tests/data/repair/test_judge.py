@@ -174,7 +174,7 @@ def test_undetectable_damage_is_counted_separately(source_folders, tmp_path):
 
 
 @pytest.mark.slow
-def test_outcomes_are_added_up_by_kind(source_folders, tmp_path):
+def test_sums_outcomes_by_damage_kind(source_folders, tmp_path):
     outcomes = [
         evaluate_repair(source_folders, tmp_path, mend) for mend in (fixing_alone, emptying)
     ]

@@ -28,7 +28,7 @@ LOST = fetch(1)
 REST = fetch(2) + complete(2)
 
 
-def test_without_damage_nothing_is_changed():
+def test_intact_commands_are_unchanged():
     assert not mend(HEAD + LOST + REST).damaged
 
 
@@ -132,7 +132,7 @@ def test_full_read_finds_duplicated_units():
 
 @pytest.mark.slow
 @given(st.data())
-def test_output_has_only_complete_original_units(data):
+def test_output_has_only_complete_original_transactions(data):
     steps = [step(n) for n in range(1, 12) for step in (add, fetch, complete)]
     text = SELECT + b"".join(steps)
     offset = data.draw(st.integers(0, len(text) - 1))

@@ -62,7 +62,7 @@ def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_single_file_of_redis_6_is_repaired_too(tmp_path):
+def test_single_file_of_redis_6_is_repaired_too(tmp_path):
     data = tmp_path / "data"
     single = tmp_path / "data/appendonly.aof"
     with start_server(tmp_path / "new", "--appendonly", "yes", "--appendfsync", "always") as server:

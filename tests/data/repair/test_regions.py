@@ -48,7 +48,7 @@ def test_intact_file_is_kept_entirely(units):
 
 @pytest.mark.slow
 @given(WHOLE, st.data())
-def test_kept_data_is_valid_and_starts_with_the_safe_prefix(units, data):
+def test_repaired_aof_is_valid_and_keeps_undamaged_prefix(units, data):
     text = b"".join(units)
     offset = data.draw(st.integers(0, len(text)))
     gone = data.draw(st.integers(0, 60))
@@ -164,7 +164,7 @@ def test_drops_unfinished_transaction_and_keeps_the_next():
         (add(1) + b"garbage" * 9, GapKind.CORRUPT),
     ],
 )
-def test_classifies_the_tail(text, kind):
+def test_classifies_end_of_file(text, kind):
     (gap,) = split_regions(text).gaps
     assert gap.start == len(add(1))
     assert gap.end == len(text)
@@ -217,7 +217,7 @@ def test_drops_commands_that_may_belong_to_a_damaged_transaction():
     )
 
 
-def test_does_not_wait_for_an_absurd_length():
+def test_treats_implausible_length_as_damage():
     text = add(1) + b"*3\r\n$3\r\nSET\r\n$9999999999\r\nx\r\n" + add(2)
     assert get_kept_bytes(text) == add(1) + add(2)
 

@@ -157,7 +157,7 @@ def test_keys_only_named_like_a_queue_are_unchanged(server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
-def test_the_plan_of_many_queues_fits_on_a_screen(server, tmp_path):
+def test_plan_for_many_queues_is_abbreviated(server, tmp_path):
     queues = [
         unit(*(command(*(word.replace(b"mails", b"q%d" % n) for word in args)) for args in ADDED))
         for n in range(200)
@@ -231,7 +231,7 @@ def test_intact_directory_is_untouched(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_a_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
+def test_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", server)
     before = damaged.read_files(tmp_path)
     result = sturdis("repair", str(data), "--dry-run")
@@ -291,7 +291,7 @@ def test_job_without_payload_reaches_no_worker(server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
-def test_the_copy_can_be_kept_elsewhere(server, tmp_path):
+def test_pre_repair_backup_can_use_custom_path(server, tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", server)
     before = damaged.read_files(data)
     assert damaged.run_repair_json(data, "--yes", "--keep", str(tmp_path / "kept"))["done"] is True
@@ -345,7 +345,7 @@ def test_reports_increment_that_may_be_in_the_base(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_bytes_that_servers_ignore_lose_no_unit(server, tmp_path):
+def test_damage_to_ignored_bytes_loses_no_command(server, tmp_path):
     """It reads a number and ignores what follows it in the line: a plain start loses nothing."""
     offset = HEAD.rindex(b"\r\n$5\r\nHMSET")
     data = damaged.make_data_dir(
@@ -360,7 +360,7 @@ def test_bytes_that_servers_ignore_lose_no_unit(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_the_count_of_lost_jobs_is_a_lower_bound(server, tmp_path):
+def test_count_of_lost_jobs_is_a_lower_bound(server, tmp_path):
     text = SELECT + add(1) + add(2)[:-30] + bytes(30 + len(add(3))) + add(4)
     data = damaged.make_data_dir(tmp_path / "data", server, text)
     plan = sturdis("repair", str(data), "--dry-run", "--server", server).stdout

@@ -147,7 +147,7 @@ def test_job_moves_to_the_state_of_its_last_unit():
     assert format_commands(resolution)[:-1] == ["LREM wait 1 a", "ZADD delayed 77 a"]
 
 
-def test_a_job_that_waits_in_a_paused_queue_stays_there():
+def test_job_that_waits_in_a_paused_queue_stays_there():
     assert (
         format_commands(resolve_queue(make_queue(paused="a"), {"a": InferredJobState(b"wait")}))[
             :-1
@@ -156,7 +156,7 @@ def test_a_job_that_waits_in_a_paused_queue_stays_there():
     )
 
 
-def test_a_job_that_was_removed_leaves_its_state():
+def test_job_that_was_removed_leaves_its_state():
     resolution = resolve_queue(make_queue(completed="a"), {"a": InferredJobState(REMOVED_STATE)})
     assert format_commands(resolution)[:-1] == ["ZREM completed a"]
 

@@ -50,7 +50,7 @@ def count_kept_keys(
 ORDER = "bull:orders:99"
 
 
-def test_unplaced_keys_go_to_the_database_where_later_writes_have_their_queue():
+def test_infers_database_of_keys_from_later_writes():
     result = count_kept_keys(build_damaged_rdb(others="bull:orders"), {0: ORDER, 2: ORDER})
     assert result == {(0, "A"): 20, (2, "B"): result[2, "B"]}
     assert result[2, "B"] > 20
@@ -98,7 +98,7 @@ def test_does_not_merge_databases_with_same_keys():
     assert (0, "B") not in count_kept_keys(text, {})
 
 
-def test_the_specified_database_does_not_merge_two_parts():
+def test_specified_database_does_not_merge_two_parts():
     first = encode_database(0, "of A", *(f"bull:mails:{n}" for n in range(20)))
     second = encode_database(3, "of B", *(f"bull:orders:{n}" for n in range(30)))
     text = b"REDIS0010" + b"\xf9" * 60 + first[60:] + b"\xf9" * 60 + second[60:] + END

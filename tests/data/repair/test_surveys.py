@@ -32,5 +32,5 @@ def test_reports_id_that_would_be_reused():
     assert list(make_scan(b"7", b"90001").describe_id_collisions()) == []
 
 
-def test_job_listed_twice_is_one_job():
+def test_duplicate_list_entry_counts_as_one_job():
     assert list(make_scan(b"7", b"7").describe_duplicates()) == ["bull:mails:7 (wait, wait)"]

@@ -80,7 +80,7 @@ def test_verification_fails_if_the_server_loads_different_data(tmp_path, options
 
 
 @pytest.mark.tier("embedded")
-def test_a_command_of_a_module_is_kept_by_a_server_that_has_it(tmp_path):
+def test_command_of_a_module_is_kept_by_a_server_that_has_it(tmp_path):
     data = write_module_folder(tmp_path / "data", EMBEDDED)
     knowing = write_server_wrapper(tmp_path / "server", "--rename-command GETSET JSON.SET")
     assert damaged.repair(data, str(knowing)).done

@@ -106,7 +106,7 @@ def test_reasons_for_not_restoring_are_independent():
         assert decide(**facts, limit_ms=10**9).state == "skipped", facts
 
 
-def test_a_long_unobserved_period_withholds_jobs_but_does_not_cancel():
+def test_long_unobserved_period_withholds_jobs_but_does_not_cancel():
     contact = replace(CONTACT, unobserved_ms=5_001)
     record = decide(contact=contact)
     assert record.state == "started"
@@ -138,7 +138,7 @@ def test_resumed_restore_keeps_its_restore_points_and_warnings():
     assert record.is_resumed is True
 
 
-def test_jobs_must_fit_and_be_older_than_the_restart():
+def test_restores_only_jobs_that_fit_and_predate_restart():
     full = replace(EMPTY, used_memory=800, maxmemory=1000)
     assert decision.check_free_memory(full, 100)
     assert not decision.check_free_memory(full, 10)

@@ -59,13 +59,13 @@ def test_withholds_exactly_the_jobs_and_flows_that_a_worker_can_have_touched(see
     assert select_withheld(lambda: lines, RerunRisk()) == set()
 
 
-def test_a_scheduler_keeps_its_next_job_even_if_that_was_due():
+def test_scheduler_keeps_its_next_job_even_if_that_was_due():
     scheduler = SchedulerLine(prefix="bull", queue="running", id="tick", next="5", fields={})
     lines = [build_job("running", "repeat:tick:5", "delayed", 5), scheduler]
     assert select_withheld(lambda: lines, RerunRisk(UNTIL_MS)) == set()
 
 
-def test_an_untraced_job_is_withheld_however_short_the_outage():
+def test_job_with_unknown_history_is_never_restored_automatically():
     lines = [build_job("running", job_id, "waiting") for job_id in "12"]
     lines[1].is_untraced = True
     assert select_withheld(lambda: lines, RerunRisk()) == set()

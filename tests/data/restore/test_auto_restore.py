@@ -123,7 +123,7 @@ def test_restores_after_a_failover_to_an_older_replica(backup_env):
         assert backup_env.waiting() == before
 
 
-def test_leaves_a_flush_and_an_earlier_loss_alone(backup_env):
+def test_does_not_restore_flush_or_earlier_loss(backup_env):
     with backup_env.backup("--auto-restore"):
         backup_env.await_current()
         backup_env.server.call("FLUSHALL")
@@ -171,7 +171,7 @@ def test_reports_a_deletion_that_is_still_in_the_backlog_after_a_restart(backup_
     assert backup_env.waiting() == []
 
 
-def test_does_not_fill_the_server(backup_env):
+def test_does_not_restore_beyond_maxmemory(backup_env):
     backup_env.server.call_all(
         [("HSET", f"bull:mails:{job}", "data", "x" * 200_000) for job in range(1, 31)]
     )

@@ -39,7 +39,7 @@ def build_job_commands(count):
         (CACHE_FLUSH * 2, 0, [False]),
     ],
 )
-def test_the_flush_that_deleted_the_jobs_is_undone(history, waiting, others, tmp_path):
+def test_flush_that_deleted_the_jobs_is_undone(history, waiting, others, tmp_path):
     store = open_store((tmp_path / "archive").as_uri())
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
         archiver.next(InSync)

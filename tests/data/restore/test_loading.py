@@ -95,7 +95,7 @@ def test_damage_found_while_loading_stops_the_server(archived, tmp_path, kind, d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("doing", ["fetching the snapshot", "fetching later writes"])
-def test_an_interrupt_while_a_server_loads_leaves_nothing(archived, tmp_path, doing):
+def test_interrupt_while_a_server_loads_leaves_nothing(archived, tmp_path, doing):
     store, _place, _digest = archived
     restoring = Restoring(store, tmp_path / "back")
     with pytest.raises(KeyboardInterrupt):

@@ -165,7 +165,7 @@ def test_flush_of_queues_is_undone_next_to_keys_of_any_type(row, tmp_path):
 
 
 @needs_redis_88
-def test_a_whole_restore_names_the_keys_that_need_a_newer_server(tmp_path):
+def test_whole_restore_shows_keys_that_need_a_newer_server(tmp_path):
     def fill(live):
         live.call_all([("ARSET", "seats", 0, "a"), ("VADD", "faces", "VALUES", 2, 1, 1, "a")])
 
@@ -197,7 +197,7 @@ def test_next_step_keeps_server_option(tmp_path):
 
 
 @needs_redis_88
-def test_the_plan_names_streams_that_lose_their_idempotency_records(tmp_path):
+def test_plan_names_streams_that_lose_their_idempotency_records(tmp_path):
     with start_archived_server(REDIS_88, tmp_path) as (live, store):
         live.call("XADD", "orders", "IDMPAUTO", "shop", "*", "item", 1)
         wait_until_stored(live)

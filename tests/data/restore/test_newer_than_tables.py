@@ -70,7 +70,7 @@ def test_verify_doctor_and_watch_do_not_warn_about_the_version(product, tmp_path
 
 @pytest.mark.slow
 @each_product
-def test_the_backup_starts_without_a_warning_and_restores_everything(product, tmp_path):
+def test_backup_starts_without_a_warning_and_restores_everything(product, tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with (
         run_newer_server(product, tmp_path) as live,
@@ -97,7 +97,7 @@ def test_the_backup_starts_without_a_warning_and_restores_everything(product, tm
 
 @pytest.mark.slow
 @each_product
-def test_a_flush_is_reported_and_its_jobs_are_restored(product, tmp_path):
+def test_flush_is_reported_and_its_jobs_are_restored(product, tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with run_newer_server(product, tmp_path) as live, archiving(live, store) as backup:
         backup.next(InSync)
@@ -110,7 +110,7 @@ def test_a_flush_is_reported_and_its_jobs_are_restored(product, tmp_path):
 
 
 @each_product
-def test_an_unknown_command_in_a_queue_fails_the_status_and_the_restore_test(product, tmp_path):
+def test_unknown_command_in_a_queue_fails_the_status_and_the_restore_test(product, tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     new_command = ("--rename-command", "SADD", "NEWADD")
     with (

@@ -134,7 +134,7 @@ def test_recognizes_its_own_snapshot_without_a_job_in_every_database(backup_env,
         backup_env.await_current()
 
 
-def test_leaves_the_snapshot_of_another_server_alone(backup_env):
+def test_does_not_restore_into_snapshot_of_another_server(backup_env):
     backup_env.plant("mails", 1)
     unrelated = backup_env.save()
     backup_env.come_back()
@@ -215,7 +215,7 @@ def test_cancelling_a_job_of_bull_after_a_clean_restart_is_not_a_rollback(backup
     assert count_delayed(backup_env) == 2
 
 
-def test_a_cancelled_job_of_bull_does_not_bring_back_a_deleted_queue(backup_env):
+def test_cancelled_job_of_bull_does_not_bring_back_a_deleted_queue(backup_env):
     backup_env.app(build_add_script("old", 3, LATER) + build_add_script("mails", 9, LATER), "bull")
     with backup_env.backup():
         backup_env.await_current()
@@ -255,7 +255,7 @@ def test_restores_if_application_reconnects_first(backup_env):
         backup_env.await_current()
 
 
-def test_a_job_that_the_snapshot_holds_back_is_not_lost(backup_env):
+def test_job_that_the_snapshot_holds_back_is_not_lost(backup_env):
     keep_last = build_add_script(
         "mails", 1, "{ deduplication: { id: 'sync', keepLastIfActive: true } }"
     )
@@ -274,7 +274,7 @@ def test_a_job_that_the_snapshot_holds_back_is_not_lost(backup_env):
         backup_env.await_current()
 
 
-def test_a_queue_without_unfinished_jobs_gets_its_settings_back(backup_env):
+def test_queue_without_unfinished_jobs_gets_its_settings_back(backup_env):
     backup_env.app(
         build_add_script("mails", 1)
         + build_finish_script("mails", 1)

@@ -245,13 +245,13 @@ def make_judge(*later_events):
 
 
 @pytest.mark.pure
-def test_an_active_job_that_was_restored_as_failed_is_not_outdated():
+def test_active_job_that_was_restored_as_failed_is_not_outdated():
     restored = prepare_for_restore(ACTIVE_JOB, "interrupted", 22_000)
     assert make_judge().compare_same_job(restored, ACTIVE_JOB) is None
 
 
 @pytest.mark.pure
-def test_an_active_job_that_was_restored_and_retried_is_not_missing():
+def test_active_job_that_was_restored_and_retried_is_not_missing():
     retry = Event("40000-0", "waiting", b"ann", {b"prev": b"failed"})
     completion = Event("41000-0", "completed", b"ann", {})
     assert make_judge(completion).check_missing_job(ACTIVE_JOB)

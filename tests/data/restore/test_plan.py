@@ -72,11 +72,11 @@ def select_objects(chains, wanted):
         (LiveOffset(20, ("c", "a")), ("a", [1, 2], False)),
     ],
 )
-def test_point_includes_segments_that_ended_before_it(wanted, expected):
+def test_restore_point_includes_earlier_segments(wanted, expected):
     assert select_objects(BOTH, wanted) == expected
 
 
-def test_the_last_snapshot_before_a_moment_is_used():
+def test_last_snapshot_before_a_moment_is_used():
     several = make_chain("a", 0, 6, snapshots=(1, 4))
     assert select_objects((several,), AtTime(250)) == ("a", [1, 2, 3], False)
     assert select_objects((several,), AtTime(300)) == ("a", [], False)
@@ -98,7 +98,7 @@ def test_the_last_snapshot_before_a_moment_is_used():
         ((make_chain("a", 0, 6, 4),), AtTime(450), "--to 1970-01-01T00:00:00.200Z"),
     ],
 )
-def test_unavailable_point_names_the_nearest(chains, wanted, nearest):
+def test_unavailable_restore_point_suggests_nearest_one(chains, wanted, nearest):
     with pytest.raises(ArchiveError) as exc_info:
         plan.select_objects(chains, wanted, get_chain_end, histories_at)
     assert exc_info.value.code == "archive.moment"
@@ -131,7 +131,7 @@ def test_parses_restore_points(text, expected):
     assert plan.parse_moment(text) == expected
 
 
-def test_a_time_without_a_zone_is_local():
+def test_time_without_a_zone_is_local():
     local = datetime(2026, 12, 17, 14, 2, tzinfo=UTC).astimezone().replace(tzinfo=None)
     assert plan.parse_moment(local.isoformat()) == plan.parse_moment("2026-12-17T14:02:00Z")
 
@@ -225,7 +225,7 @@ def test_parses_machine_time_formats(text, expected):
     assert plan.parse_moment(text) == plan.parse_moment(f"2026-12-06T{expected}Z")
 
 
-def test_a_leading_zero_is_refused_unless_the_number_is_clearly_an_offset():
+def test_leading_zero_is_rejected_unless_the_number_is_clearly_an_offset():
     with pytest.raises(UsageError, match="ambiguous") as exc_info:
         plan.parse_moment("0601")
     assert "--to 06:01. " in exc_info.value.do
@@ -239,7 +239,7 @@ def test_rejects_ambiguous_local_time():
     assert "Add the UTC offset" in exc_info.value.why
 
 
-def test_a_region_is_an_unknown_time_zone():
+def test_region_is_an_unknown_time_zone():
     with pytest.raises(UsageError) as exc_info:
         plan.parse_moment("2026-10-25 14:02 America/Argentina")
     assert exc_info.value.why == "the time zone America/Argentina is unknown"

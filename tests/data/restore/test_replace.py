@@ -80,7 +80,7 @@ def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, tmp_path):
+def test_full_server_is_emptied_first_and_its_queues_come_back_paused(store, tmp_path):
     settings = ("--maxmemory", "24mb", "--repl-backlog-size", "1mb")
     with run_server(tmp_path / "live", *settings) as (server, conn), run_archiver(server, store):
         conn.call_all([("HSET", "bull:q:meta", "version", "bullmq:6.0.0"), ("SET", "bull:q:id", 7)])
@@ -97,7 +97,7 @@ def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, t
 
 
 @pytest.mark.parametrize("row", matrix.params([matrix.BY_NAME["redis-7.0"]]))
-def test_a_server_that_refuses_writes_for_lack_of_memory_is_replaced(row, store, tmp_path):
+def test_server_that_refuses_writes_for_lack_of_memory_is_replaced(row, store, tmp_path):
     settings = (*SETTINGS, "--repl-backlog-size", "1mb")
     with (
         start_server(tmp_path / "live", *settings, server=row.server) as server,
@@ -124,7 +124,7 @@ def test_missing_swapdb_permission_fails_before_the_plan(store, tmp_path):
         assert conn.call("GET", "kept") == b"1"
 
 
-def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
+def test_interrupt_while_staging_changes_nothing(store, tmp_path):
     def interrupt(step):
         if step.doing == "copying keys":
             raise KeyboardInterrupt
@@ -159,7 +159,7 @@ def test_data_that_the_backup_lacks_is_never_replaced(store, tmp_path):
         assert conn.call("GET", "a") == b"1"
 
 
-def test_a_location_that_the_server_is_no_longer_backed_up_to_is_refused(store, tmp_path):
+def test_location_that_the_server_is_no_longer_backed_up_to_is_rejected(store, tmp_path):
     with run_server(tmp_path / "live") as (server, conn):
         with run_archiver(server, store):
             conn.call("SET", "a", 1)
@@ -202,7 +202,7 @@ def test_does_not_count_own_connections_as_clients(store, tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("mounts")
 @pytest.mark.parametrize("verb", [("restore", "--dry-run"), ("archive", "snapshot")])
-def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
+def test_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
     with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call("SET", "a", 1)
         wait_until_stored(server)
@@ -233,7 +233,7 @@ def test_duplicate_scan_result_is_not_a_conflict(tmp_path):
         assert list(log) == [(0, [b"a"]), (0, [b"b"])]
 
 
-def test_a_server_that_is_copied_with_its_libraries_runs(tmp_path):
+def test_copied_server_binary_runs_with_its_libraries(tmp_path):
     program = binaries.find_embedded()
     environ = {"PATH": f"{os.path.dirname(program)}:{os.environ['PATH']}"}  # noqa: PTH120
     script = pod_scripts.render_copy_server_script(str(tmp_path))

@@ -322,7 +322,7 @@ def test_restore_persists_on_master_replica_and_disk_without_default_user(row, t
             assert read_all_data(conn) == expected, name
 
 
-def test_splits_only_real_transactions():
+def test_strips_multi_and_exec_only_from_real_transactions():
     writes = [
         encode_command(("SET", "MULTI", LOOKALIKE * 999)),
         encode_command(("PING",)),

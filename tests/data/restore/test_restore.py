@@ -342,7 +342,7 @@ def test_aborted_restore_leaves_nothing(store, tmp_path):
 
 
 @pytest.mark.tier("redis-server")
-def test_an_older_server_gets_the_keys_by_value(store, tmp_path):
+def test_older_server_gets_the_keys_by_value(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(InSync)
@@ -379,7 +379,7 @@ def test_writes_are_backed_up_after_a_bucket_outage(tmp_path):
             assert digest(restored_server) == expected
 
 
-def test_a_server_that_allows_no_replicas_is_refused(store, tmp_path):
+def test_server_that_allows_no_replicas_is_rejected(store, tmp_path):
     def refusal(target):
         with pytest.raises(SturdisError) as exc_info:
             archive_run.run(target, str(store), print, threading.Event())

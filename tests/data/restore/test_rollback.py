@@ -19,7 +19,7 @@ SCENARIOS = (
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
-def test_names_and_corrects_every_difference_after_a_restart_from_a_snapshot(scenario, tmp_path):
+def test_reports_and_corrects_all_differences_after_rollback(scenario, tmp_path):
     verdict = Verdict(trial.run(scenario, range(PROGRAMS), tmp_path))
 
     assert not verdict.violations, verdict.format_violations()

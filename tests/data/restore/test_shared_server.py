@@ -89,7 +89,7 @@ def test_restores_jobs_next_to_a_cache_that_does_not_fit(live, store, tmp_path, 
 
 @pytest.mark.slow
 @pytest.mark.tier("pid-namespaces")
-def test_check_predicts_what_fits(live, store):
+def test_preflight_predicts_which_data_fits_in_memory(live, store):
     live.call_all(CACHE[:150])
     rows = check_in_container(live, store)
     assert "replication mode" in rows["Backup"]["detail"]
@@ -147,7 +147,7 @@ def test_alerts_if_not_even_the_queues_can_be_tested(live, store, tmp_path):
         wait_until(lambda: "not enough memory" in "".join(team.bodies), "an alert is sent")
 
 
-def test_a_newer_version_is_refused_only_for_a_type_that_cannot_be_read(tmp_path):
+def test_newer_version_is_rejected_only_for_a_type_that_cannot_be_read(tmp_path):
     with start_server(tmp_path / "live", server=newer_server("valkey", tmp_path / "new")) as live:
         live.call_all(build_waiting_queue("mails", 2000))
         address = Address(LOOPBACK, live.port)

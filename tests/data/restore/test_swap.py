@@ -17,7 +17,7 @@ def make_contents(databases, memory=1):
 
 
 @given(DATABASES, DATABASES)
-def test_the_commands_leave_exactly_the_restored_keys(live, restored):
+def test_swap_leaves_only_restored_keys(live, restored):
     planned = swap.plan_swap(
         live=make_contents(live),
         restored=make_contents(restored),
@@ -51,7 +51,7 @@ def test_staging_marker_applies_only_to_its_database(spare, db):
 @pytest.mark.parametrize(
     ("live", "maxmemory", "empties"), [(40, 100, False), (41, 100, True), (900, 0, False)]
 )
-def test_the_server_is_emptied_first_only_if_both_do_not_fit(live, maxmemory, empties):
+def test_server_is_emptied_first_only_if_both_do_not_fit(live, maxmemory, empties):
     planned = swap.plan_swap(
         live=make_contents({0}, live),
         restored=make_contents({0}, 50),

@@ -67,7 +67,7 @@ def test_reports_missing_secret():
     assert "Secret bucket" in trouble.do
 
 
-def test_health_does_not_depend_on_wording(format_log):
+def test_health_check_does_not_depend_on_log_text(format_log):
     rng = random.Random(91)  # noqa: S311
     phrases = ("the backup at x", "up to date again", "Reason:", "\n", '"', "é", "failed")
     for _ in range(200):

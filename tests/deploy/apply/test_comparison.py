@@ -58,7 +58,7 @@ NOT_KEEPABLE = {
 }
 
 
-def test_an_ordinary_deployment_is_not_refused():
+def test_ordinary_deployment_is_not_refused():
     old = OldDeployment()
     old.settings["hz"] = "20"
     old.add("Service", "web", selector={"app": "web"})
@@ -93,7 +93,7 @@ def test_takeover_error_lists_all_differences_with_suggested_config(seed):
     assert old.list_blocking(*(line.removeprefix("# ") for line in lines)) == set()
 
 
-def test_a_full_node_is_refused_until_the_limit_is_lowered():
+def test_full_node_is_rejected_until_the_limit_is_lowered():
     old = OldDeployment()
     container = {"resources": {"requests": {"memory": "7Gi"}}}
     old.inventory["all_pods"] = [
@@ -106,7 +106,7 @@ def test_a_full_node_is_refused_until_the_limit_is_lowered():
 
 
 @pytest.mark.parametrize(("host", "is_refused"), [("redis-0.db", True), ("redis-0.db-2", False)])
-def test_a_client_of_the_old_dns_name_is_found(host, is_refused):
+def test_client_of_the_old_dns_name_is_found(host, is_refused):
     old = OldDeployment()
     old.add("Pod", "worker", containers=[{"env": [{"value": f"redis://{host}:6379"}]}])
     assert ("pod/dnsName" in old.list_blocking()) == is_refused
@@ -125,13 +125,13 @@ def test_a_client_of_the_old_dns_name_is_found(host, is_refused):
         ("access: {passwordSecret: a}", {"command_calls": {"config|get": 500, "keys": 1}}, ""),
     ],
 )
-def test_new_restrictions_are_refused_only_if_they_affect_clients(line, server, expected):
+def test_new_restrictions_are_rejected_only_if_they_affect_clients(line, server, expected):
     old = OldDeployment()
     old.server = server
     assert old.list_blocking(line) == set(expected.split())
 
 
-def test_a_service_must_not_select_the_other_pods_of_the_deployment():
+def test_service_must_not_select_the_other_pods_of_the_deployment():
     old = OldDeployment()
     KEEPABLE["service/second"](old)
     watch = ("monitoring: {watch: {secret: urls}}", 'tools: {image: "sturdis:1"}')
@@ -148,7 +148,7 @@ def test_unreadable_settings_are_reported_as_unchecked(field):
 
 
 @pytest.mark.parametrize("source", ["ConfigMap", "arguments", "script"])
-def test_an_unreachable_server_is_refused_and_judged_by_its_manifests(source):
+def test_unreachable_server_is_rejected_and_judged_by_its_manifests(source):
     settings = {
         "appendfsync": "always",
         "databases": "32",
@@ -173,7 +173,7 @@ def test_an_unreachable_server_is_refused_and_judged_by_its_manifests(source):
 
 
 @pytest.mark.parametrize(("command", "is_kept"), [("flushall", True), ("eval", False)])
-def test_a_restriction_that_the_new_server_also_has_is_not_refused(command, is_kept):
+def test_restriction_that_the_new_server_also_has_is_not_refused(command, is_kept):
     old = OldDeployment()
     old.users = [f"user default on #a ~* &* +@all -{command}"]
     old.server = {"renamed_commands": [command]}

@@ -34,13 +34,13 @@ def format_diff(before: object, after: object, path: str = "spec") -> list[str]:
 
 @pytest.mark.slow
 @given(one=OBJECT)
-def test_an_object_does_not_differ_from_itself(one):
+def test_object_does_not_differ_from_itself(one):
     assert readable_differences(one, copy.deepcopy(one)) == ()
 
 
 @pytest.mark.slow
 @given(one=OBJECT, other=OBJECT)
-def test_unequal_objects_have_a_difference(one, other):
+def test_diff_of_unequal_objects_is_not_empty(one, other):
     assert bool(readable_differences(one, other)) == (one != other)
 
 

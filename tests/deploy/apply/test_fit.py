@@ -49,7 +49,7 @@ def test_suggested_memory_limit_fits_data(used, maxmemory):
     assert used < 0.8 * specs.maxmemory(advised)
 
 
-def test_a_full_server_does_not_block_a_change_that_leaves_it_its_memory():
+def test_full_server_does_not_block_a_change_that_leaves_it_its_memory():
     limit = specs.maxmemory(SPEC)
     assert not get_error_codes(
         SPEC, make_running_facts(SPEC, running=PodServerInfo(limit, limit, "noeviction"))
@@ -72,7 +72,7 @@ def test_a_full_server_does_not_block_a_change_that_leaves_it_its_memory():
         (PROTECTED, True, True, False),
     ],
 )
-def test_clients_keep_their_login(spec, needs_password, accepts_secret, is_refused):
+def test_rejects_change_that_breaks_client_login(spec, needs_password, accepts_secret, is_refused):
     server = PodServerInfo(1, needs_password=needs_password, accepts_secret=accepts_secret)
     assert get_error_codes(spec, make_takeover_facts(spec, server)) == (
         ["cluster.secret"] if is_refused else []
@@ -153,7 +153,7 @@ def test_detects_fs_group_support(source, policy, is_supported):
     assert running_server.supports_fs_group(volume, driver) == is_supported
 
 
-def test_a_pod_that_lost_its_labels_gets_them_again_under_our_statefulset():
+def test_pod_that_lost_its_labels_gets_them_again_under_our_statefulset():
     old = make_pod(SPEC)
     old["metadata"]["labels"] = {"app": "redis"}
     assert plan.plan_label_step(SPEC, make_running_facts(SPEC, pod=old)).action is plan.Action.LABEL

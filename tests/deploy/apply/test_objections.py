@@ -179,7 +179,7 @@ def test_equivalent_quantity_is_the_same_size():
 
 
 @pytest.mark.parametrize("adopt", [True, False])
-def test_terminating_claim_is_not_released_by_a_pod_restart(adopt):
+def test_does_not_restart_pod_with_terminating_claim(adopt):
     leaving = make_claim()
     leaving["metadata"]["deletionTimestamp"] = "2026-11-25T12:00:00Z"
     error = catch_error(SPEC, make_running_facts(SPEC, claim=leaving), adopt=adopt)
@@ -187,7 +187,7 @@ def test_terminating_claim_is_not_released_by_a_pod_restart(adopt):
     assert "exec redis-0" in error.do
 
 
-def test_a_claim_of_another_class_is_refused():
+def test_claim_of_another_class_is_rejected():
     error = catch_error(SPEC, make_running_facts(SPEC, claim=make_claim(storage_class="gp3")))
     assert error.code == "cluster.claim"
     assert "class: gp3" in error.do

@@ -102,7 +102,7 @@ def test_does_not_adopt_server_of_unknown_persistence(persistence, words):
 @pytest.mark.parametrize(
     "words", [("--appendonly", "yes"), ("-c", "redis-server --appendonly yes --port 6379")]
 )
-def test_unreachable_server_is_judged_by_its_arguments_with_a_warning(words):
+def test_unreachable_server_is_evaluated_by_its_arguments_with_a_warning(words):
     cluster_facts = make_facts(Unavailable("you may not create pods/exec"), *words)
     preflight.run_preflight_checks(SPEC, cluster_facts, adopt=True)
     (warning,) = takeover.persistence_warnings(SPEC, cluster_facts)

@@ -130,7 +130,7 @@ def test_changed_volume_source_recreates_the_statefulset(storage):
 
 
 @pytest.mark.parametrize("field", ["selector", "serviceName"])
-def test_names_every_immutable_field(field):
+def test_reports_every_immutable_field(field):
     (desired,) = (
         manifest for manifest in render_objects(SPEC) if manifest["kind"] == "StatefulSet"
     )
@@ -188,7 +188,7 @@ def test_replaces_unready_pod_of_an_old_revision():
 
 
 @pytest.mark.parametrize("ready", [True, False])
-def test_pod_of_the_current_revision_is_left_to_start(ready):
+def test_does_not_replace_starting_pod_of_current_revision(ready):
     steps = plan_steps(SPEC, make_running_facts(SPEC, pod=make_pod(SPEC, ready=ready)))
     assert all(step.action is not Action.REPLACE for step in steps)
 

@@ -63,7 +63,7 @@ def list_blocking(spec, config):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
-def test_exactly_the_customizations_are_reported(read_config):
+def test_reports_only_non_default_settings(read_config):
     not_kept = {"setting/port", "setting/bind", "user/worker"}
     config = read_config(Spec())
     assert list_blocking(Spec(), config) == not_kept | {f"setting/{name}" for name in KEPT}
@@ -98,7 +98,7 @@ JSON_TYPE_ID = bytes.fromhex("07 01 6b 81 45e25238df912c03")
         (None, 80200, ["ReJSON"]),
     ],
 )
-def test_a_bundled_module_is_needed_unless_the_files_are_free_of_its_data(
+def test_bundled_module_is_needed_unless_the_files_are_free_of_its_data(
     content, version, expected, tmp_path
 ):
     """A shell function stands in for a server that has the module."""

@@ -50,7 +50,7 @@ def deploy_with(application):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_the_printed_command_protects_exactly_the_objects_that_could_be_pruned(seed):
+def test_printed_command_protects_exactly_the_objects_that_could_be_pruned(seed):
     rng = random.Random(seed)  # noqa: S311
     old = deploy_with(make_application())
     secret = make_object("Secret", "login")
@@ -78,7 +78,7 @@ def test_the_printed_command_protects_exactly_the_objects_that_could_be_pruned(s
     assert old.list_blocking(SECURED) == set()
 
 
-def test_another_workload_of_the_replaced_application_is_only_pruned_if_accepted():
+def test_pruning_other_workloads_requires_explicit_acceptance():
     old = deploy_with(make_application())
     old.inventory["tracked"] = [track(make_object("Deployment", "web"), "redis")]
     assert old.list_blocking() == {"prune/others"}
@@ -129,7 +129,7 @@ def test_flux_and_helm_need_the_protection_in_their_own_manifests(marks, key, va
 @pytest.mark.parametrize(
     ("status", "expected"), [("OutOfSync", set()), ("Unknown", {"application/shop"})]
 )
-def test_another_application_has_to_release_the_objects(status, expected):
+def test_requires_handover_from_other_argo_cd_application(status, expected):
     shop = make_application("shop")
     old = deploy_with(shop)
     assert old.list_blocking() == {"application/shop", "prune/required"}
@@ -142,7 +142,7 @@ def test_another_application_has_to_release_the_objects(status, expected):
     assert old.list_blocking() == expected
 
 
-def test_a_namespace_of_another_application_is_not_rendered():
+def test_namespace_of_another_application_is_not_rendered():
     old = deploy_with(make_application())
     track(old.facts["namespace"], "namespaces")
     lines = old.suggest(read_spec()).lines
@@ -150,7 +150,7 @@ def test_a_namespace_of_another_application_is_not_rendered():
     assert "namespace.yaml" not in objects.deployment(read_spec(*lines))
 
 
-def test_an_unrelated_application_with_the_same_name_is_not_overwritten():
+def test_unrelated_application_with_the_same_name_is_not_overwritten():
     old = OldDeployment()
     staging = {"kind": "StatefulSet", "namespace": "staging", "name": "redis"}
     old.inventory["applications"] = [make_application() | {"status": {"resources": [staging]}}]
@@ -159,7 +159,7 @@ def test_an_unrelated_application_with_the_same_name_is_not_overwritten():
 
 @pytest.mark.parametrize("route", ["prepare", "render"])
 @pytest.mark.parametrize("seed", range(15))
-def test_the_suggested_lines_keep_the_settings_of_the_application(seed, route):
+def test_suggested_lines_keep_the_settings_of_the_application(seed, route):
     rng = random.Random(seed)  # noqa: S311
     application = make_application()
     application["metadata"]["namespace"] = rng.choice(["argocd", "gitops"])
@@ -235,7 +235,7 @@ def test_alert_that_would_be_overwritten_is_reported():
 
 @pytest.mark.parametrize("size", ["256Mi", "1G", "1Gi", "1500Mi", "8Gi", "40Gi"])
 @pytest.mark.parametrize("limit", ["128Mi", "4Gi"])
-def test_the_suggested_lines_fit_the_existing_volume(size, limit):
+def test_suggested_lines_fit_the_existing_volume(size, limit):
     old = OldDeployment()
     old.container["resources"]["limits"] = {"memory": limit}
     old.facts["claim"]["spec"]["resources"]["requests"]["storage"] = size
@@ -254,14 +254,14 @@ def test_suggested_config_causes_no_new_problem():
     assert old.list_blocking(*old.suggest(read_spec()).lines) == set()
 
 
-def test_an_injected_sidecar_counts_toward_the_quota():
+def test_injected_sidecar_counts_toward_the_quota():
     old = OldDeployment()
     old.add_quota("1056Mi")
     old.injected = [{"name": "mesh", "resources": {"requests": {"memory": "128Mi"}}}]
     assert old.list_blocking() == {"resourcequota/team/requests.memory"}
 
 
-def test_an_unreadable_config_map_is_not_taken_for_an_empty_one():
+def test_unreadable_config_map_is_not_taken_for_an_empty_one():
     old = OldDeployment()
     old.inventory["conf_files"] = [Unavailable("forbidden")]
     comparison = old.compare(read_spec(), build_unavailable(Unavailable("CONFIG is disabled")))
@@ -282,7 +282,7 @@ def test_network_policy_in_another_namespace_requires_old_labels(rule):
     assert old.list_blocking(*old.suggest(read_spec()).lines) == set()
 
 
-def test_the_old_dns_name_is_found_in_a_config_map():
+def test_old_dns_name_is_found_in_a_config_map():
     old = OldDeployment()
     old.inventory["config_maps"] = [
         make_object("ConfigMap", "web") | {"data": {"HOST": "redis-0.db"}}
@@ -291,7 +291,7 @@ def test_the_old_dns_name_is_found_in_a_config_map():
 
 
 @pytest.mark.parametrize("is_takeover", [False, True])
-def test_a_secret_may_arrive_with_the_sync_unless_its_password_must_be_tested(is_takeover):
+def test_secret_may_arrive_with_the_sync_unless_its_password_must_be_tested(is_takeover):
     spec = read_spec(SECURED, "takeover: {accept: [secret/login]}")
     old = OldDeployment()
     old.facts["secret_keys"] = None
@@ -299,7 +299,7 @@ def test_a_secret_may_arrive_with_the_sync_unless_its_password_must_be_tested(is
     assert any(preflight.check_secrets(spec, facts)) == is_takeover
 
 
-def test_the_kustomization_of_a_helm_release_can_prune_the_claim():
+def test_kustomization_of_a_helm_release_can_prune_the_claim():
     old = OldDeployment()
     old.metadata = {"annotations": {"meta.helm.sh/release-name": "cache"}}
     old.facts["claim"]["metadata"]["labels"] = {"kustomize.toolkit.fluxcd.io/name": "apps"}
@@ -315,7 +315,7 @@ def test_helm_must_keep_a_stateful_set_that_owns_its_claim():
 
 
 @pytest.mark.parametrize("applications", [[], Unavailable("forbidden")])
-def test_an_application_that_cannot_be_read_has_to_be_accepted(applications):
+def test_application_that_cannot_be_read_has_to_be_accepted(applications):
     old = deploy_with(make_application())
     old.inventory["applications"] = applications
     assert old.list_blocking() == {"gitops/settings"}
@@ -331,7 +331,7 @@ def test_an_application_that_cannot_be_read_has_to_be_accepted(applications):
         'cluster: "https:/k.example"',
     ],
 )
-def test_a_mistyped_setting_of_the_application_is_rejected(setting):
+def test_mistyped_setting_of_the_application_is_rejected(setting):
     with pytest.raises(SpecError) as error:
         read_spec(f"gitops: {{{setting}}}")
     assert "line 2" in error.value.why

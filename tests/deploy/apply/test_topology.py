@@ -110,7 +110,7 @@ def test_proxy_changes_keep_the_address_available(old, new):
 
 
 @pytest.mark.parametrize("master", [0, 1, 2])
-def test_a_rollout_replaces_the_successor_of_the_master_first(master):
+def test_rollout_replaces_the_successor_of_the_master_first(master):
     desired = Spec(access=ACCESS, memory=LARGER, topology="sentinel")
     facts = make_facts(THREE, desired, members=make_group(master))
     steps = topology.avoid_double_failover(desired, facts, build_steps(desired, facts))
@@ -133,7 +133,7 @@ def test_peers_accept_new_passwords_before_the_first_pod_is_replaced():
     assert order.index("admit pod/redis-0") < order.index("replace pod/redis-0")
 
 
-def test_the_plan_warns_of_a_quorum_on_one_node():
+def test_plan_warns_of_a_quorum_on_one_node():
     facts = make_facts(THREE, THREE, nodes={"redis-0": "a", "redis-1": "b", "redis-2": "b"})
     (warning,) = topology.iter_warnings(THREE, facts)
     assert "redis-1 and redis-2 run on node b" in warning
@@ -341,7 +341,7 @@ def test_adding_failover_warns_of_clients_that_would_hang(every_node):
         ("kustomize-controller", ["remove `archive`", "push", "--prepare"]),
     ],
 )
-def test_the_steps_that_stop_the_backup_survive_self_heal(manager, phrases):
+def test_steps_that_stop_the_backup_survive_self_heal(manager, phrases):
     facts = make_facts(ONE, THREE, by=manager, has_archiver=True)
     (error,) = topology.check_topology_change(THREE, facts)
     positions = [error.do.index(phrase) for phrase in ("not backed up", *phrases)]

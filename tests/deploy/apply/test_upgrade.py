@@ -140,7 +140,7 @@ def make_facts(image: str, *, started: bool = True, **more: Any) -> ApplyFacts:
     return replace(facts, pod=pod)
 
 
-def test_a_server_that_cannot_read_the_data_is_refused():
+def test_server_that_cannot_read_the_data_is_rejected():
     with pytest.raises(DataError) as exc_info:
         preflight.run_preflight_checks(
             make_spec("redis:7.0.15"), make_facts("redis:8.0.2"), adopt=False
@@ -176,7 +176,7 @@ def test_running_server_overrides_its_image():
         preflight.run_preflight_checks(make_spec("redis:7.2.4"), facts, adopt=False)
 
 
-def test_image_that_never_ran_blocks_nothing():
+def test_image_that_never_started_does_not_block_rollback():
     """As it stands when a mistaken image is mended: it does not even start."""
     facts = make_facts("redis:8.4.0", started=False)
     preflight.run_preflight_checks(make_spec("redis:8.0.2"), facts, adopt=False)

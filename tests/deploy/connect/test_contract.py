@@ -207,7 +207,7 @@ def run_with_replica(folder: Path) -> Iterator[tuple[Server, Server]]:
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_the_typescript_connection_compiles_under_strict():
+def test_typescript_connection_compiles_under_strict():
     assert "reconnectOnError: (error = new Error()) =>" in compile_snippet()
 
 
@@ -299,7 +299,7 @@ def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
 
 @pytest.mark.slow
 @languages
-def test_client_leaves_a_half_open_connection(language, tmp_path):
+def test_client_recovers_from_half_open_connection(language, tmp_path):
     with (
         start_server(tmp_path / "gone") as gone,
         start_server(tmp_path / "new") as new,
@@ -316,7 +316,7 @@ def test_client_leaves_a_half_open_connection(language, tmp_path):
 
 @pytest.mark.slow
 @languages
-def test_an_idle_worker_keeps_its_connections_until_a_job_is_due(language, tmp_path):
+def test_idle_worker_keeps_its_connections_until_a_job_is_due(language, tmp_path):
     with (
         start_server(tmp_path / "data") as server,
         CountingProxy(server.port) as service,

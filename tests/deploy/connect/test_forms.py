@@ -75,7 +75,7 @@ def test_client_certificates_work_from_commonjs_and_python(folder):
 
 
 @pytest.mark.slow
-def test_a_node_of_a_cluster_gets_a_cluster_connection(folder):
+def test_node_of_a_cluster_gets_a_cluster_connection(folder):
     with running_cluster(folder, "redis-server") as servers:
         url = f"redis://{LOOPBACK}:{servers[0].port}"
         for form in ("--node", "--python"):

@@ -57,7 +57,7 @@ def test_clients_survive_sentinel_loss_failover_and_full_restart(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_the_connection_of_a_running_deployment_names_its_sentinels(tmp_path):
+def test_connection_of_a_running_deployment_shows_sentinels(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:
         output = sturdis("connect", "--variables", deployed.up.url).stdout
         assert f"REDIS_SENTINELS={deployed.sentinels}\n" in output

@@ -145,7 +145,7 @@ def test_warns_if_another_compose_file_takes_precedence(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_scripts_give_no_advice_for_a_cluster(tmp_path):
+def test_compose_scripts_give_no_kubernetes_advice(tmp_path):
     render(tmp_path, ARCHIVED, **VARIABLES)
     for script in ("start", "restore"):
         code = re.sub(
@@ -294,7 +294,7 @@ def undo_a_flush(docker, model):
 
 @pytest.mark.slow
 @pytest.mark.tier("sandbox")
-def test_the_jobs_survive_both_changes_of_profile(tmp_path):
+def test_jobs_survive_both_changes_of_profile(tmp_path):
     spec = CLOSED | {"engine": ARCHIVED["engine"]}
     with engine(tmp_path / "docker") as docker:
         for turn, profile in enumerate(("plain", "full", "plain"), 1):

@@ -222,7 +222,7 @@ def test_chart_refuses_what_the_config_refuses(name, given, charts):
         {"tools.image": "sturdis:2"},
     ],
 )
-def test_no_value_is_accepted_and_ignored(given, charts):
+def test_every_accepted_chart_value_has_an_effect(given, charts):
     result = template(charts["single"], given)
     assert result.returncode == 1
     assert next(iter(given)).rpartition(".")[2] in result.stderr

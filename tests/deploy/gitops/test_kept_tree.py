@@ -36,7 +36,7 @@ def test_committed_manifests_match_rendered_output():
     assert rendered_files(ROOT) == deployment(read_repo_url(ROOT)), "run `make docs`"
 
 
-def test_the_manifests_cite_only_the_runbooks_of_their_alerts():
+def test_manifests_cite_only_the_runbooks_of_their_alerts():
     text = "".join(rendered_files(ROOT).values())
     alerts = re.findall(r"- alert: (\w+)", text)
     cited = re.findall(r'[^\s"]+\.md\b[^\s"]*', text)
@@ -46,7 +46,7 @@ def test_the_manifests_cite_only_the_runbooks_of_their_alerts():
         assert f"[{alert}]" in DEPLOYMENT_README.read_text()
 
 
-def test_the_readme_lists_the_settings_that_are_rendered():
+def test_readme_lists_the_settings_that_are_rendered():
     settings = DEPLOYMENT_README.read_text().partition("## Settings")[2].partition("\n## ")[0]
     arguments = re.findall(r"(?m)^\| `(.*?)` \|", settings)
     assert len(arguments) == 5
@@ -56,7 +56,7 @@ def test_the_readme_lists_the_settings_that_are_rendered():
         )
 
 
-def test_make_render_names_the_origin_of_a_clone_and_changes_nothing_else(tmp_path):
+def test_make_render_shows_origin_of_a_clone_and_changes_nothing_else(tmp_path):
     shutil.copytree(ROOT / "apps", tmp_path / "apps")
     shutil.copy(ROOT / "Makefile", tmp_path)
     address = "ssh://git.local/team/fork.git"
@@ -73,7 +73,7 @@ def test_make_render_names_the_origin_of_a_clone_and_changes_nothing_else(tmp_pa
 
 @pytest.mark.slow
 @pytest.mark.tier("kubectl")
-def test_the_git_commands_of_the_readme_push_newly_rendered_files(tmp_path):
+def test_git_commands_of_the_readme_push_newly_rendered_files(tmp_path):
     clone, fork, checkout = (tmp_path / name for name in ("clone", "fork.git", "checkout"))
     shutil.copytree(ROOT / "apps", clone / "apps")
 

@@ -50,7 +50,7 @@ def test_equal_objects_need_no_patch(tree):
     assert manifests.build_json_patch(tree, copy.deepcopy(tree)) == []
 
 
-def test_true_differs_from_1():
+def test_patch_distinguishes_true_from_1():
     operation = {"op": "replace", "path": "/a", "value": True}
     assert manifests.build_json_patch({"a": 1}, {"a": True}) == [operation]
 

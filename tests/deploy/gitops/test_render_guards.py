@@ -96,7 +96,7 @@ def test_warns_of_dropped_backup_process_other_environment_and_old_server(render
 
 
 @pytest.mark.slow
-def test_a_chart_warns_of_a_narrower_network_policy(home):
+def test_chart_warns_of_a_narrower_network_policy(home):
     (home / "sturdis.yaml").write_text("access: {networkPolicy: true}")
     sturdis("render", "--helm", "-o", "out")
     path = home / "out/charts/redis/environments/prod.yaml"

@@ -44,7 +44,7 @@ def test_changes_only_the_claim_under_argo_cd(kind):
     assert growth.keeper == "Argo CD, Application cache"
 
 
-def test_shows_what_to_commit_until_the_size_matches():
+def test_shows_required_git_change_until_volume_size_matches():
     grown = SimulatedCluster(DESIRED_SPEC, "20Gi")
     assert plan_growth(DESIRED_SPEC, add_argo_tracking(grown.facts)).keeper == ""
     live = {**grown.facts.live, SET: render_stateful_set(SMALL)}

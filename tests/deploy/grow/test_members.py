@@ -36,7 +36,7 @@ def test_interrupted_run_resumes_with_remaining_claims():
     assert growth.waits
 
 
-def test_a_missing_claim_is_left_to_the_stateful_set():
+def test_missing_claim_is_left_to_the_stateful_set():
     growth = build_growth_plan("20Gi", None, "20Gi")
     assert growth.resize_steps == []
     assert growth.waits is False

@@ -39,14 +39,14 @@ def test_accepts_growing_and_already_grown_claims():
     plan.ensure_expandable(DESIRED_SPEC, SimulatedCluster(DESIRED_SPEC, "20Gi").facts)
 
 
-def test_a_volume_never_shrinks():
+def test_rejects_shrinking_a_volume():
     error = catch_error(SMALL, SimulatedCluster(DESIRED_SPEC, "20Gi").facts)
     assert error.code == "cluster.claim"
     assert "cannot shrink" in error.why
     assert "size: 20Gi" in error.do
 
 
-def test_a_claim_of_another_class_is_refused():
+def test_claim_of_another_class_is_rejected():
     error = catch_error(DESIRED_SPEC, make_claim_facts(spec={"storageClassName": "other"}))
     assert error.code == "cluster.claim"
     assert "class: other" in error.do
@@ -58,14 +58,14 @@ def test_existing_claim_grows_without_changing_the_statefulset():
     assert get_actions(plan.plan_expansion(theirs, {}, facts, None)) == [Action.GROW]
 
 
-def test_missing_claim_is_left_to_apply():
+def test_missing_claim_suggests_apply():
     error = catch_error(DESIRED_SPEC, replace(SimulatedCluster(SMALL, "10Gi").facts, claim=None))
     assert error.code == "cluster.not_found"
     assert "sturdis apply" in error.do
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Lost"])
-def test_a_claim_without_a_volume_is_refused(phase):
+def test_claim_without_a_volume_is_rejected(phase):
     error = catch_error(DESIRED_SPEC, make_claim_facts(status={"phase": phase}))
     assert error.code == "cluster.not_grown"
     assert phase in error.what

@@ -126,7 +126,7 @@ def test_adopting_process_stops_adopted_server(left_behind, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_without_its_append_only_file_is_not_adopted(left_behind, tmp_path):
+def test_server_without_its_append_only_file_is_not_adopted(left_behind, tmp_path):
     up, _pid = left_behind
     up.cli("config", "set", "appendonly", "no")
     result = sturdis("up", "--data", str(tmp_path / "data"), "--adopt", "--metrics-port", "0")
@@ -137,7 +137,7 @@ def test_a_server_without_its_append_only_file_is_not_adopted(left_behind, tmp_p
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
+def test_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
     _up, pid = left_behind
     os.kill(pid, signal.SIGSTOP)
     result = sturdis("up", "--data", str(tmp_path / "data"), "--adopt", "--metrics-port", "0")

@@ -74,7 +74,7 @@ def test_selects_compatible_server_for_directory_of_first_release(wrote, on_path
 
 
 @pytest.mark.tier("redis-7.4")
-def test_copy_names_its_server_even_if_not_installed(tmp_path):
+def test_copy_records_server_version_even_if_not_installed(tmp_path):
     redis = matrix.BY_NAME["redis-7.4"].server
     os.environ["PATH"] = ""
     with start_server(tmp_path / "live", "--appendonly", "yes", server=redis) as server:
@@ -109,7 +109,7 @@ def test_rejects_and_keeps_newer_record_even_with_a_named_server(name, tmp_path)
 
 
 @pytest.mark.parametrize("name", ["sentinel.json", "server-3/server.json"])
-def test_a_newer_record_of_a_sentinel_deployment_is_refused(name, tmp_path):
+def test_newer_record_of_a_sentinel_deployment_is_rejected(name, tmp_path):
     (tmp_path / "server-3").mkdir()
     (tmp_path / name).write_bytes(NEWER)
     with pytest.raises(FormatError):

@@ -212,7 +212,7 @@ REFUSED = [
 @pytest.mark.slow
 @pytest.mark.parametrize("remembered", [True, False])
 @pytest.mark.parametrize(("damage", "code"), REFUSED)
-def test_unfixable_damage_is_refused_and_untouched(damage, code, remembered, data):
+def test_unfixable_damage_is_rejected_and_untouched(damage, code, remembered, data):
     if remembered:
         with run_local_server("--data", str(data), "--server", "embedded"):
             pass
@@ -327,7 +327,7 @@ def test_ignores_system_files_in_the_directory(name, data):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
-def test_each_server_reads_its_own_base(server, tmp_path):
+def test_each_server_loads_its_own_base_file(server, tmp_path):
     data = tmp_path / "data"
     with run_local_server("--data", str(data), "--server", server):
         pass

@@ -83,7 +83,7 @@ def test_child_gets_the_password_and_printed_command_prompts_for_it(password_fil
 
 
 @pytest.mark.slow
-def test_the_banner_names_a_password_and_never_shows_it(password_file):
+def test_banner_names_a_password_and_never_shows_it(password_file):
     command = [*STURDIS, "up", "--ephemeral", "--server", "embedded"]
     command += ["--password-file", password_file]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -98,7 +98,7 @@ def test_the_banner_names_a_password_and_never_shows_it(password_file):
 
 
 @pytest.mark.parametrize("content", ["", "\n", "two\nlines", "bell\a", None])
-def test_a_file_without_a_password_is_refused(content, tmp_path):
+def test_file_without_a_password_is_rejected(content, tmp_path):
     path = tmp_path / "password"
     if content is not None:
         path.write_text(content)
@@ -107,7 +107,7 @@ def test_a_file_without_a_password_is_refused(content, tmp_path):
     assert error_code(result) == "access.unreadable"
 
 
-def test_an_address_of_another_machine_is_refused(password_file):
+def test_address_of_another_machine_is_rejected(password_file):
     options = ("--bind", "203.0.113.1", "--password-file", password_file)
     result = sturdis("up", "--ephemeral", *options)
     assert result.returncode == 12

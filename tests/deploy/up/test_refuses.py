@@ -116,7 +116,7 @@ def test_rejects_unwritable_directory(tmp_path):
 
 
 @pytest.mark.parametrize("below", ["file", "file/deeper", "/proc/nothing/here"])
-def test_path_that_cannot_be_a_directory_is_refused(below, tmp_path):
+def test_path_that_cannot_be_a_directory_is_rejected(below, tmp_path):
     (tmp_path / "file").write_text("mine")
     data = Path(below) if below.startswith("/") else tmp_path / below
     result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
@@ -137,7 +137,7 @@ def test_does_not_modify_directory_with_unrelated_files(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["redis.conf", "server.log"])
-def test_a_users_own_file_of_the_same_name_is_not_overwritten(name, tmp_path):
+def test_users_own_file_of_the_same_name_is_not_overwritten(name, tmp_path):
     (tmp_path / name).write_text("mine")
     result = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
     assert result.returncode == 11
@@ -227,7 +227,7 @@ def test_rejects_program_that_is_not_a_server(server, status, code):
     assert error_code(result) == code
 
 
-def test_a_server_that_is_too_old_is_refused(tmp_path):
+def test_server_that_is_too_old_is_rejected(tmp_path):
     old = write_executable(tmp_path / "redis-server", "echo 'Redis server v=6.2.14 sha=00000000:0'")
     result = sturdis("up", "--ephemeral", "--server", old)
     assert result.returncode == 10
@@ -249,7 +249,7 @@ def test_failed_start_shows_the_server_log(tmp_path):
     assert "no-such-setting" in result.stderr
 
 
-def test_names_the_missing_server_that_the_data_needs(tmp_path):
+def test_reports_missing_server_that_the_data_needs(tmp_path):
     embedded = binaries.find_embedded()
     server = write_executable(tmp_path / "my-server", f'exec {embedded} "$@"')
     data = tmp_path / "data"
@@ -264,7 +264,7 @@ def test_names_the_missing_server_that_the_data_needs(tmp_path):
     assert read_files(data) == before
 
 
-def test_misspelt_key_of_the_config_is_refused_with_a_suggestion(tmp_path):
+def test_misspelt_key_of_the_config_is_rejected_with_a_suggestion(tmp_path):
     spec = tmp_path / "x.yaml"
     spec.write_text("persistance: {}\n")
     result = sturdis("up", "--spec", str(spec))

@@ -122,7 +122,7 @@ def test_old_master_keeps_last_writes_if_up_stops_before_demotion(tmp_path):
 
 @pytest.mark.slow
 @embedded
-def test_a_master_that_lost_its_data_gets_it_back_from_a_replica(tmp_path):
+def test_master_that_lost_its_data_gets_it_back_from_a_replica(tmp_path):
     data = tmp_path / "data"
     with deployment(data, "--server", "embedded") as deployed:
         deployed.call("SET", "k", "v")
@@ -302,7 +302,7 @@ def test_other_commands_find_master_and_sentinels(tmp_path):
     "words",
     [("--adopt",), ("--board",), ("--drills",), ("--bind", "0.0.0.0")],
 )
-def test_options_of_a_single_server_are_refused(words, tmp_path):
+def test_options_of_a_single_server_are_rejected(words, tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text("topology: sentinel\n")
     result = sturdis("up", "--spec", str(spec), "--data", str(tmp_path / "data"), *words)

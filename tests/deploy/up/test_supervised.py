@@ -117,7 +117,7 @@ def test_stop_interrupts_the_backoff(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_that_hangs_is_replaced(tmp_path):
+def test_server_that_hangs_is_replaced(tmp_path):
     folder = data_folder.open_folder(tmp_path / "data")
     embedded = binaries.find_embedded()
     assert embedded is not None

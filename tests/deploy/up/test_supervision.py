@@ -55,12 +55,12 @@ def drop_timers(actions: list[Action]) -> list[Action]:
     return [action for action in actions if not isinstance(action, ScheduleEvent)]
 
 
-def test_run_begins_with_a_start_and_a_timeout():
+def test_supervisor_starts_server_and_sets_timeout():
     _state, actions = supervisor.start_run(ALLOWED)
     assert actions == (StartServer(1), ScheduleEvent(60, StartTimedOut(1)))
 
 
-def test_server_is_announced_only_after_pong():
+def test_server_is_reported_ready_only_after_pong():
     state, actions = play(LOADING, ProbeReply(1, "-NOAUTH Authentication required."))
     assert state.phase is RunPhase.STARTING
     assert actions == [SendNotice(supervisor.PingReplyChanged("-NOAUTH Authentication required."))]
@@ -114,12 +114,12 @@ def test_stop_waits_for_graceful_shutdown():
     assert actions == []
 
 
-def test_a_second_stop_does_not_wait():
+def test_second_stop_signal_skips_graceful_shutdown():
     _state, actions = play(PONG, StopRequested(2), StopRequested(2))
     assert actions[-1] == KillServer()
 
 
-def test_a_server_that_does_not_stop_in_time_is_killed():
+def test_server_that_does_not_stop_in_time_is_killed():
     _state, actions = play(PONG, StopRequested(2), StopTimedOut(1))
     assert actions[-1] == KillServer()
 
@@ -171,7 +171,7 @@ def is_exit_notice(action: Action) -> bool:
     )
 
 
-def test_a_server_that_does_not_answer_is_replaced():
+def test_server_that_does_not_answer_is_replaced():
     state, actions = play(PONG, ProbeTimedOut(1), PONG, ProbeTimedOut(1), ProbeTimedOut(1))
     assert state.phase is RunPhase.REPLACING
     assert actions[-3:] == [

@@ -86,7 +86,7 @@ def test_only_reads_the_target_and_benchmarks_a_temporary_server(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_names_the_missing_acl_permissions(tmp_path):
+def test_reports_missing_acl_permissions(tmp_path):
     with start_server(tmp_path) as server:
         server.call("ACL", "SETUSER", "shy", "on", ">any", "~*", "+ping", "+info")
         result = sturdis(

@@ -142,7 +142,7 @@ def get_tip_topics(load: Workload) -> list[str]:
     return [tip.about for tip in tuning.collect_tips(Spec(), HEALTHY, load)]
 
 
-def test_a_healthy_server_has_nothing_to_tune():
+def test_healthy_server_has_nothing_to_tune():
     assert get_tip_topics(LOAD) == []
 
 
@@ -188,7 +188,7 @@ def test_idle_server_or_replica_gives_no_verdict():
     assert evaluate_load(is_replica=True).stay is None
 
 
-def test_every_limit_has_a_remedy():
+def test_every_limit_has_advice():
     names = {
         resource.name
         for resource in resource_headroom.estimate_headroom(
@@ -202,7 +202,7 @@ def test_every_limit_has_a_remedy():
 @pytest.mark.parametrize(
     "load", [LOAD, replace(LOAD, processor=0.5), replace(LOAD, added=0, finished=0)]
 )
-def test_verdict_text_consists_of_its_fields(load):
+def test_verdict_text_is_built_from_its_fields(load):
     verdict = evaluate_load(load)
     assert verdict.text == f"{verdict.headline}. {verdict.next_step}"
 

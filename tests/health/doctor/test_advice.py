@@ -370,7 +370,7 @@ def test_shared_directory_with_separate_files_is_healthy(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.tier("proc")
-def test_an_append_only_file_that_is_off_is_not_shared(tmp_path):
+def test_append_only_file_that_is_off_is_not_shared(tmp_path):
     with (
         run_server(KINDS["stock"], tmp_path, ports.free_port()) as server,
         run_server(Kind(("--dbfilename", "other.rdb")), tmp_path, ports.free_port()) as other,

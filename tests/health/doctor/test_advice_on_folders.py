@@ -97,7 +97,7 @@ def test_advice_saves_in_memory_data_first(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("proc")
-def test_a_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
+def test_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
     data = tmp_path / "data"
     with start_server(tmp_path / "other") as server:
         fill(server, "good", 20)
@@ -243,7 +243,7 @@ def create_leftover_aof(data: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_link", [False, True])
 @pytest.mark.tier("proc")
-def test_replaced_file_is_always_backed_up(tmp_path, is_link):
+def test_advice_backs_up_file_before_replacing_it(tmp_path, is_link):
     data = tmp_path / "data"
     create_leftover_aof(data)
     (data / "dump.rdb.bak").write_bytes(start_corpus.EMPTY_BASE)  # newer than all else
@@ -264,7 +264,7 @@ def test_replaced_file_is_always_backed_up(tmp_path, is_link):
 
 @pytest.mark.slow
 @pytest.mark.tier("proc")
-def test_unreadable_directory_is_not_empty(tmp_path):
+def test_unreadable_directory_is_not_reported_as_empty(tmp_path):
     data = tmp_path / "data"
     create_leftover_aof(data)
     with start_server(data) as server:
@@ -392,7 +392,7 @@ def test_server_with_aof_and_snapshot_needs_no_choice(row, tmp_path):
 
 
 @pytest.mark.tier("mounts")
-def test_a_server_in_a_container_is_found_and_reached_there(tmp_path):
+def test_server_in_a_container_is_found_and_reached_there(tmp_path):
     inside = ("unshare", "--map-root-user", "--net", "--", str(binaries.find_embedded()))
     with subprocess.Popen(
         [*inside, "--port", "6379", "--dir", str(tmp_path), "--save", ""], stdout=subprocess.DEVNULL

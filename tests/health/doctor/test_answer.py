@@ -57,7 +57,7 @@ def diagnose_paused_queue(waited: float, *events: HistoryEvent) -> Diagnoses:
 
 @pytest.mark.pure
 @pytest.mark.parametrize(("waited", "severity"), [(30, MINOR), (DAY, CRITICAL)])
-def test_a_paused_queue_ranks_above_settings_and_says_since_when(waited, severity):
+def test_paused_queue_ranks_above_settings_and_says_since_when(waited, severity):
     first, _setting = diagnose_paused_queue(waited).found
     assert first.id == "queue.paused"
     assert first.severity == severity
@@ -68,7 +68,7 @@ def test_a_paused_queue_ranks_above_settings_and_says_since_when(waited, severit
 
 
 @pytest.mark.pure
-def test_pause_is_dated_from_its_event():
+def test_pause_time_comes_from_pause_event():
     assert diagnose_paused_queue(DAY, HistoryEvent(60, "paused")).found[0].since == NOW - 60
 
 

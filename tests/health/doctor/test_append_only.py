@@ -90,7 +90,7 @@ def test_skips_directory_that_the_server_sees_differently(tmp_path):
 
 
 @pytest.mark.tier("proc")
-def test_the_configuration_file_is_left_as_it_is(tmp_path):
+def test_configuration_file_is_left_as_it_is(tmp_path):
     """Another server may read it, which is stopped now, and would start empty."""
     conf = tmp_path / "redis.conf"
     conf.write_text("maxmemory 1gb\nappendonly no")

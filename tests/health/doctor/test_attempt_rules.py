@@ -157,7 +157,7 @@ def test_jobs_that_never_finish_are_not_ok(starts, completed_starts, rules, is_s
     assert not result.found
 
 
-def test_the_processor_is_not_blamed_for_jobs_that_never_started():
+def test_processor_is_not_blamed_for_jobs_that_never_started():
     events = [
         HistoryEvent(age - offset, kind, f"job-{age}")
         for age in (900, 600, 300, 100)
@@ -200,7 +200,7 @@ def test_does_not_advise_retrying_restored_jobs_whose_outcome_is_unknown(count):
     assert "queues retry" not in advice
 
 
-def test_a_skipped_queue_makes_the_result_unknown():
+def test_skipped_queue_makes_the_result_unknown():
     result = diagnose(RecentQueueHistory(), check=KeyCheck(skipped=[MAILS]))
     assert result.exit_status == 3
     assert result.job_health == "unknown"

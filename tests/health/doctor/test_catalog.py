@@ -89,7 +89,7 @@ def test_every_declared_finding_is_reported_somewhere():
     assert not CATALOG.keys() - in_source - {check.id for check in CHECKS}
 
 
-def test_the_manual_lists_each_finding_of_doctor_once():
+def test_manual_lists_each_finding_of_doctor_once():
     tables = (
         (ROOT / "docs/findings.md")
         .read_text()

@@ -36,7 +36,7 @@ EMPTY = replace(IDLE, counts={"completed": 5}, next_jobs=())
 
 
 @pytest.mark.parametrize(("ages", "count"), [([900], 1), ([900, 4], 0), ([], 0)])
-def test_a_worker_that_starts_opens_both_its_connections(ages, count):
+def test_starting_worker_is_detected_by_two_new_connections(ages, count):
     clients = [replace(WORKER, age=3), *(replace(SCRIPTS, age=age) for age in ages)]
     assert len(connections.find_reopened_readers(clients)) == count
 
@@ -45,7 +45,7 @@ def test_a_worker_that_starts_opens_both_its_connections(ages, count):
     ("waited", "worked", "may_settle"),
     [(2, 30, True), (60, 3, True), (60, 30, False), (2, 9000, False)],
 )
-def test_a_queue_is_sampled_again_if_its_workers_may_be_restarting(waited, worked, may_settle):
+def test_queue_is_sampled_again_if_its_workers_may_be_restarting(waited, worked, may_settle):
     history = RecentQueueHistory([HistoryEvent(worked, "completed", "1")])
     (samples,) = queue(IDLE, history=history, standstill=StuckQueueTimes(waited))
     assert samples.needs_another_sample == may_settle
@@ -90,7 +90,7 @@ READER = replace(WORKER, flags="N", idle=4)
     ],
     ids=["failover", "served since", "commands arrive", "restart"],
 )
-def test_the_former_master_is_only_blamed_after_a_failover(worked, live, mark, name):
+def test_former_master_is_only_blamed_after_a_failover(worked, live, mark, name):
     history = RecentQueueHistory([HistoryEvent(worked, "completed", "1")])
     samples = queue(IDLE, history=history, standstill=StuckQueueTimes(30, checked=mark))
     assert get_diagnosis_ids(
@@ -133,7 +133,7 @@ def test_notes_worker_that_completes_jobs_instantly(durations, workers, count):
     assert sum("empty or outdated processor" in note for note in get_notes(facts)) == count
 
 
-def test_names_the_only_failing_worker():
+def test_reports_only_failing_worker():
     good, bad = ([SampledJob(f"{by}{n}", finished=9, worker=by) for n in range(9)] for by in "ab")
     history = RecentQueueHistory(completed=good, failed=bad[:3])
     samples = queue(replace(HEALTHY_SAMPLE, counter=900), history=history)
@@ -199,7 +199,7 @@ def make_loaded_server(cpu, slow=(), **calls):
     )
 
 
-def test_a_costly_command_names_its_feature_and_the_longest_queue():
+def test_slow_command_finding_shows_feature_and_longest_queue():
     finding = get_only_diagnosis(
         make_loaded_server(0.9, linsert=(300, 1_500_000), evalsha=(300, 1_700_000))
     )
@@ -222,7 +222,7 @@ def test_commands_delayed_by_a_busy_host_are_not_load():
     assert get_notes(facts) == ()
 
 
-def test_high_job_volume_is_a_note_on_its_queue():
+def test_notes_high_job_volume_for_queue():
     facts = make_loaded_server(0.6, incr=(900, 900), lrem=(900, 900), rpoplpush=(900, 900))
     assert get_diagnosis_ids(facts) == []
     assert "100% of the new jobs were added to bull:mails" in get_notes(facts)[0]
@@ -270,7 +270,7 @@ def test_bull_producer_needs_only_one_connection():
 @pytest.mark.parametrize(
     ("errors", "is_named"), [({}, False), ({"errorstat_OOM": "count=4"}, True)]
 )
-def test_a_server_without_jobs_may_have_refused_them(errors, is_named):
+def test_empty_server_finding_lists_rejected_writes_as_cause(errors, is_named):
     info = make_info_change(**errors)["after"]
     (note,) = get_notes(make_running_server(clients=[WORKER], before=info, after=info))
     assert ("the server has refused writes" in note) == is_named
@@ -279,7 +279,7 @@ def test_a_server_without_jobs_may_have_refused_them(errors, is_named):
 @pytest.mark.parametrize(
     ("is_of_bull", "completed", "is_named"), [(True, 0, True), (True, 5, False), (False, 0, False)]
 )
-def test_suspects_done_callback_if_bull_completes_nothing(is_of_bull, completed, is_named):
+def test_suggests_missing_done_callback_if_no_bull_job_completes(is_of_bull, completed, is_named):
     sample = replace(
         HEALTHY_SAMPLE,
         has_settings=not is_of_bull,
@@ -295,7 +295,7 @@ def test_suspects_done_callback_if_bull_completes_nothing(is_of_bull, completed,
     assert ("second parameter" in get_only_diagnosis(late).do) == is_named
 
 
-def test_first_stall_is_a_note_with_a_fix():
+def test_first_stall_produces_note_with_fix():
     history = RecentQueueHistory(
         [HistoryEvent(80, "active", "6"), HistoryEvent(20, "stalled", "6")]
     )

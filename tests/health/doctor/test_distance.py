@@ -85,7 +85,7 @@ def test_round_trips_of_a_check_do_not_grow_with_each_damaged_queue(conn):
 
 
 @pytest.mark.slow
-def test_a_sampled_queue_is_not_ok_until_it_is_selected(server, conn):
+def test_sampled_queue_is_not_reported_ok_until_fully_checked(server, conn):
     make_idle_queue(conn, "mails", 10)
     make_idle_queue(conn, "reports", 10)
     # These keys share the queues' prefix, so a scan cannot skip them.

@@ -174,7 +174,7 @@ def test_kills_by_a_liveness_probe_are_counted():
     )
 
 
-def test_a_killed_sidecar_is_not_blamed_on_the_server():
+def test_killed_sidecar_is_not_blamed_on_the_server():
     about = {"uid": "uid-of-pod", "fieldPath": "spec.containers{redis-exporter}"}
     message = "Container redis-exporter failed liveness probe, will be restarted"
     event = make_kill_event("liveness") | {"involvedObject": about, "message": message}

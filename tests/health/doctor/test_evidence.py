@@ -65,7 +65,7 @@ def test_missing_user_is_not_reported_as_a_wrong_password(server):
     assert "password" not in finding.do
 
 
-def test_python_worker_counts_once(server):
+def test_python_worker_is_counted_once(server):
     address = Address(LOOPBACK, server.port)
 
     async def count_workers():

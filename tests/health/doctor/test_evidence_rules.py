@@ -90,7 +90,7 @@ def make_rate_limited_facts(added, **activity):
     )
 
 
-def test_limited_backlog_grows_only_if_jobs_arrive():
+def test_rate_limited_backlog_is_growing_only_if_jobs_arrive():
     assert get_diagnosis_ids(make_rate_limited_facts(0)) == []
     assert "No job was added" in get_notes(make_rate_limited_facts(0))[0]
     assert "Jobs arrive faster" in get_only_diagnosis(make_rate_limited_facts(50)).why
@@ -112,7 +112,7 @@ def test_limiter_is_blamed_for_load_only_if_few_fetched_jobs_run(locks, expected
 
 
 @pytest.mark.parametrize(("waited", "expected"), [(12, []), (90, ["queue.backlog"])])
-def test_backlog_of_half_a_minute_is_a_note_until_it_lasts(waited, expected):
+def test_short_backlog_is_only_a_note_until_it_persists(waited, expected):
     before = replace(HEALTHY_SAMPLE, counts={"waiting": 140, "active": 1}, counter=1000)
     after = replace(before, counts={"waiting": 170, "active": 1}, counter=1040, next_jobs=("8",))
     samples = queue(

@@ -103,7 +103,7 @@ def test_each_suggested_retry_selects_exactly_its_error_group(app, server, tmp_p
 
 @pytest.mark.slow
 @both_libraries
-def test_an_outage_is_noted_until_its_jobs_are_retried(app, server, tmp_path):
+def test_outage_is_noted_until_its_jobs_are_retried(app, server, tmp_path):
     run(app, [make_job("database is down", name) for name in ("row", "row", "file") * 10])
     run(app, [make_job() for _ in range(300)])
     diagnoses = diagnose_target(server)
@@ -161,7 +161,7 @@ def test_counts_only_the_last_outcome_of_a_retried_bull_job(server):
 
 @pytest.mark.slow
 @both_libraries
-def test_a_batch_that_is_added_twice_gets_a_note(app, server):
+def test_batch_that_is_added_twice_gets_a_note(app, server):
     jobs = [make_job() for _ in range(30)]
     run(app, jobs + jobs)
     assert "30 of the last 60 jobs" in find_note(diagnose_target(server), "possible duplicate jobs")

@@ -75,7 +75,7 @@ def test_reports_a_flow_once_and_retries_from_the_children_up(seed):
     assert all(order.index(child) < order.index(parent) for parent, child in children.items())
 
 
-def test_names_the_child_even_if_few_children_fail():
+def test_reports_child_even_if_few_children_fail():
     parents = make_failing_queue("publish", ["child bull:render:1 failed"])
     (finding,) = diagnose(queues=[parents, make_failing_queue("render", ["Timeout"], 2000)]).found
     assert "bull:render" in finding.title
@@ -160,7 +160,7 @@ def test_rules_out_a_rate_limit_that_is_far_from_reached(limit, is_listed):
         (0.8, 500, "- a rate limit holds jobs back"),
     ],
 )
-def test_judges_a_worker_limiter_by_the_waits_between_jobs(wait, used, expected):
+def test_evaluates_a_worker_limiter_by_the_waits_between_jobs(wait, used, expected):
     steps = ((1 - wait, "active"), (0.1, "waiting"), (0.05, "waiting"), (0, "completed"))
     events = [
         HistoryEvent(age + offset, kind, f"{age}-{kind == 'waiting'}")
@@ -193,7 +193,7 @@ def test_blames_a_limit_for_a_stuck_queue_only_if_it_is_reached(rate, first_step
 
 @pytest.mark.parametrize("gap", [0.5, 2, 9])
 @pytest.mark.parametrize("missed", [2, 30])
-def test_judges_activity_by_the_rate_of_the_queue(gap, missed):
+def test_evaluates_activity_by_the_rate_of_the_queue(gap, missed):
     events = [HistoryEvent((missed + job) * gap, "completed", str(job)) for job in range(40, 0, -1)]
     samples = queue(QueueSample(MAILS, {}, counter=40), history=RecentQueueHistory(events))
     screen = render_output(diagnose(queues=samples, clients=[WORKER]))

@@ -183,7 +183,7 @@ def test_earlier_rewrite_does_not_count_as_healing(tmp_path):
         assert info["aof_rewrite_in_progress"] == "0"
 
 
-def test_names_the_permissions_that_healing_needs(tmp_path):
+def test_reports_permissions_that_healing_needs(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         server.call("ACL", "SETUSER", "default", "-info")
         result = sturdis("doctor", "--heal", url_of(server))

@@ -221,7 +221,7 @@ def test_no_step_makes_either_incident_worse():
     assert not harmful
 
 
-def test_names_the_problem_to_resolve_first():
+def test_deferred_step_says_which_problem_to_resolve_first():
     report = diagnose("few workers", "slow commands")
     (finding,) = (finding for finding in report.found if finding.id == "queue.backlog")
     assert finding.do.startswith("reduce the load on Redis first (see the load.costly finding)")
@@ -241,7 +241,7 @@ def test_defers_only_for_a_current_problem_in_the_same_place(difference):
     assert (step in steps) == bool(difference)
 
 
-def test_defers_a_whole_procedure():
+def test_defers_all_steps_of_a_procedure_together():
     procedure = keep_together("edit the file", make_step("restart", may_lose_data=True), "verify")
     (step,) = defer(procedure, "persistence.write")
     assert step.text.startswith("fix the disk first")

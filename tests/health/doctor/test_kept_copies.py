@@ -116,7 +116,7 @@ def test_does_not_rule_out_unresponsive_pod_as_master(third, title):
     assert finding.title == title
 
 
-def test_the_copy_of_a_pod_is_fetched_and_compared_as_advised():
+def test_copy_of_a_pod_is_fetched_and_compared_as_advised():
     pod = PodMember(MemberDataState("unseen"), "master", ["/data/kept/7"], "redis")
     commands = Commands(context="prod", namespace="jobs", spec_namespace="jobs")
     (note,) = add_member_findings(Diagnoses("", (), ()), {"redis-1": pod}, commands).notes

@@ -92,7 +92,7 @@ def test_recognizes_bullmq_versions_that_stall_workers(release, reference):
         assert bullmq_versions.find_worker_hang_bugs(release, by_sentinels=False) == ()
 
 
-def test_every_row_has_advice_and_a_source():
+def test_every_known_bug_has_advice_and_source():
     for defect in servers.KNOWN_BUGS:
         assert defect.what
         assert defect.do

@@ -162,7 +162,7 @@ def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
     [(3, ()), (60, [HistoryEvent(5, "completed", "1")])],
     ids=["before", "during"],
 )
-def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
+def test_stalled_check_key_does_not_prove_worker_is_alive(waited, events):
     killed = queue(
         replace(IDLE, release="6.3.0"),
         standstill=StuckQueueTimes(waited=waited, checked=22),
@@ -236,11 +236,11 @@ def test_reports_queue_if_many_recent_jobs_failed(failures, severities):
         replace(IDLE, counts={"waiting": 0}),
     ],
 )
-def test_moving_queue_is_healthy(after):
+def test_queue_that_processes_jobs_is_healthy(after):
     assert get_diagnosis_ids(make_running_server(queues=queue(IDLE, after))) == []
 
 
-def test_unserved_jobs_are_reported_with_connected_clients():
+def test_jobs_without_workers_are_reported_with_client_list():
     stuck = queue(IDLE)
     assert (
         get_only_diagnosis(make_running_server(queues=stuck, clients=[client()])).id
@@ -282,7 +282,7 @@ def test_queue_with_unread_active_jobs_may_be_healthy():
     assert get_diagnosis_ids(make_running_server(queues=queue(replace(IDLE, active=None)))) == []
 
 
-def test_commands_for_another_database_name_it():
+def test_suggested_commands_include_database_number():
     elsewhere = replace(HEALTHY_SAMPLE, queue=Queue("bull", "mails", 2), highest=12)
     finding = get_only_diagnosis(make_running_server(queues=queue(elsewhere), clients=[client()]))
     assert finding.seen.startswith("bull:mails (database 2): ")
@@ -453,7 +453,7 @@ def test_proxy_health_checks_neither_cause_nor_hide_churn(connections, names):
     assert get_diagnosis_ids(make_running_server(**counters)) == names
 
 
-def test_growing_pool_is_not_churn():
+def test_growing_connection_pool_is_not_reported_as_churn():
     grown = make_info_change(total_connections_received="100", connected_clients="104")
     assert get_diagnosis_ids(make_running_server(**grown)) == []
 

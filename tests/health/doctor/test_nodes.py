@@ -120,7 +120,7 @@ def test_node_with_a_responding_pod_cannot_be_declared_off():
     assert "still responds" in error.why
 
 
-def test_node_reporting_not_ready_is_still_on():
+def test_node_that_reports_not_ready_is_not_powered_off():
     unwell = node(ready="False")
     assert get_only_diagnosis(make_facts(node=unwell)).id == "node.unwell"
     assert (
@@ -129,7 +129,7 @@ def test_node_reporting_not_ready_is_still_on():
     )
 
 
-def test_a_node_that_is_ready_is_not_off():
+def test_ready_node_cannot_be_declared_off():
     error = get_node_off_error(RequestedNode("node1", node()), HEALTHY)
     assert "Ready" in error.why
     assert "Nothing was changed" in error.why

@@ -106,7 +106,7 @@ def test_retries_refused_connection(shell, tmp_path):
         (16 << 30, None, 8 << 30, "the node's total memory"),
     ],
 )
-def test_smallest_limit_wins_and_names_its_source(shown, asked, limit, by):
+def test_reports_smallest_memory_limit_and_its_source(shown, asked, limit, by):
     machine = make_pod_view(limit=shown, asked=asked).machine
     assert machine.memory_limit == limit
     assert machine.limited_by == by

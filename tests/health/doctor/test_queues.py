@@ -138,13 +138,13 @@ def get_no_workers_evidence(history):
     ).seen
 
 
-def test_the_last_finished_job_may_be_a_removed_one():
+def test_last_completion_time_includes_removed_jobs():
     assert "finished 20s ago" in get_no_workers_evidence(
         RecentQueueHistory([HistoryEvent(20, "completed", "6")])
     )
 
 
-def test_last_finish_time_needs_all_jobs_to_be_kept():
+def test_last_completion_time_is_unknown_if_jobs_were_removed():
     assert "finished 8m ago" in get_no_workers_evidence(
         RecentQueueHistory(waiting=[SampledJob("7")])
     )
@@ -153,7 +153,7 @@ def test_last_finish_time_needs_all_jobs_to_be_kept():
     )
 
 
-def test_the_last_failed_job_may_be_a_removed_one():
+def test_last_failure_time_includes_removed_jobs():
     history = RecentQueueHistory(
         [HistoryEvent(20, "failed", str(job), "no route") for job in range(20)]
     )
@@ -171,7 +171,7 @@ def test_detects_stuck_lifo_jobs():
     assert get_diagnosis_ids(make_running_server(queues=queue(IDLE, after))) == ["workers.none"]
 
 
-def test_the_lock_of_a_killed_worker_does_not_make_it_busy():
+def test_lock_of_a_killed_worker_does_not_make_it_busy():
     assert get_diagnosis_ids(
         make_running_server(queues=queue(HEALTHY_SAMPLE, standstill=StuckQueueTimes(busy=5)))
     ) == ["workers.none"]
@@ -212,7 +212,7 @@ def test_reports_overdue_jobs_with_an_idle_worker(history, others, name):
     ]
 
 
-def test_sleeping_worker_is_allowed_its_drain_delay():
+def test_idle_worker_within_drain_delay_is_healthy():
     fresh = queue(IDLE, history=RecentQueueHistory(), standstill=StuckQueueTimes(waited=3))
     assert get_diagnosis_ids(make_running_server(queues=fresh, clients=[WORKER])) == []
     assert get_diagnosis_ids(
@@ -283,7 +283,7 @@ def test_removed_failures_are_read_from_events():
     assert "queues retry" not in finding.do
 
 
-def test_duplicate_id_of_an_unfinished_job_is_intended():
+def test_duplicate_id_of_unfinished_job_is_not_a_problem():
     history = RecentQueueHistory(
         [HistoryEvent(9, "added", "a"), HistoryEvent(5, "duplicated", "a")],
         duplicated=[SampledJob("a")],
@@ -306,7 +306,7 @@ def test_script_reloads_are_not_failures(noscript, names):
     assert [name for name in finding_ids if name != "errors.rising"] == names
 
 
-def test_a_flush_only_matters_where_there_are_queues():
+def test_reports_flush_only_if_server_has_queues():
     assert get_diagnosis_ids(make_running_server(flushes={"flushdb": 1})) == []
     assert get_diagnosis_ids(
         make_running_server(flushes={"flushdb": 1}, queues=queue(HEALTHY_SAMPLE), clients=[BUSY])
@@ -360,7 +360,7 @@ def test_every_harmful_queue_problem_becomes_a_finding(kind):
     assert is_note == (problem.severity.value == "note")
 
 
-def test_advice_for_another_database_names_it():
+def test_advice_includes_database_number():
     commands = Commands(address="redis://db.example:6380")
     command = advice.queue_command(commands, "retry", Queue("bull", "mails", 2))
     assert command == "sturdis queues retry redis://db.example:6380/2 bull:mails"
@@ -410,7 +410,7 @@ def test_detects_leftover_workers_by_fetching_connections(ages, is_noted):
         ("1", "tenant", ""),
     ],
 )
-def test_an_option_without_effect_is_a_note(job, option, words):
+def test_notes_job_option_without_effect(job, option, words):
     history = RecentQueueHistory(
         completed=[SampledJob(job, options=frozenset({option, "attempts"}))]
     )
@@ -441,7 +441,7 @@ def test_old_or_stall_lock_errors_are_not_blamed_on_the_processor(stalls, starte
         ("__default__", "a string"),
     ],
 )
-def test_completed_jobs_show_who_lacks_a_handler(name, words):
+def test_identifies_worker_without_handler_from_completed_jobs(name, words):
     failed = SampledJob("2", name, finished=5, error=f"Missing process handler for job type {name}")
     history = RecentQueueHistory(completed=[SampledJob("1", "mail", finished=9)], failed=[failed])
     assert (
@@ -510,7 +510,7 @@ def test_lists_retry_as_cause_of_misplaced_job():
     )
 
 
-def test_a_worker_that_was_restarted_at_once_may_have_crashed():
+def test_worker_that_was_restarted_at_once_may_have_crashed():
     history = RecentQueueHistory(
         [HistoryEvent(80, "active", "1"), HistoryEvent(10, "stalled", "1")]
     )
@@ -535,7 +535,7 @@ def test_wrong_key_type_ranks_above_the_workers_it_stopped():
     ("address", "age", "count"),
     [("10.0.0.7:1", 30, 1), ("10.0.0.7:1", 59, 0), ("10.0.0.8:1", 30, 0)],
 )
-def test_later_second_worker_on_a_host_is_a_note(address, age, count):
+def test_notes_newer_second_worker_on_same_host(address, age, count):
     pair = [replace(WORKER, age=60), replace(WORKER, address=address, age=age)]
     facts = make_running_server(queues=queue(HEALTHY_SAMPLE), clients=pair)
     assert get_diagnosis_ids(facts) == []
@@ -559,7 +559,7 @@ def test_bull_worker_may_be_named_on_another_connection(address, names):
         ({"used_memory": "2000000"}, "workers.refused"),
     ],
 )
-def test_blames_memory_for_a_busy_worker_only_if_writes_are_refused(info, expected):
+def test_blames_memory_for_a_busy_worker_only_if_writes_are_rejected(info, expected):
     info = healthy.INFO | {"maxmemory": "1000000"} | info
     stuck = queue(HEALTHY_SAMPLE, standstill=StuckQueueTimes(busy=900))
     facts = make_running_server(queues=stuck, clients=[BUSY], before=info, after=info)
@@ -567,7 +567,7 @@ def test_blames_memory_for_a_busy_worker_only_if_writes_are_refused(info, expect
 
 
 @pytest.mark.parametrize(("db", "is_this_database"), [(None, True), (0, False), (2, False)])
-def test_names_the_database_of_misplaced_workers(db, is_this_database):
+def test_reports_database_of_misplaced_workers(db, is_this_database):
     stuck = queue(replace(IDLE, queue=Queue("bull", "mails", 1)))
     facts = make_running_server(queues=stuck, clients=[replace(WORKER, db=db)])
     (finding,) = diagnose_queues(facts.activity, Commands())
@@ -602,7 +602,7 @@ def test_bull_advice_uses_bull_api_to_remove_repeatable_job(kind, is_bullmq):
 
 
 @pytest.mark.parametrize("completed", [[], [HistoryEvent(1, "completed", "1")]])
-def test_a_looping_job_is_compared_with_completed_jobs_only_if_there_are_any(completed):
+def test_looping_job_is_compared_with_completed_jobs_only_if_there_are_any(completed):
     events = [
         HistoryEvent(age, kind, "7") for age in range(200, 1, -1) for kind in ("active", "delayed")
     ]

@@ -250,7 +250,7 @@ def test_healthy_queue_gets_positive_headline():
     assert render_output(diagnose_queues(make_active_queue())).split("\n")[0] == GOOD_NEWS[0]
 
 
-def test_first_line_says_that_jobs_run_and_settings_are_unsafe():
+def test_headline_reports_running_jobs_and_unsafe_settings():
     unsafe = Diagnosis(
         id="persistence.appendonly",
         severity=Severity.SERIOUS,

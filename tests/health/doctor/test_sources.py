@@ -79,7 +79,7 @@ def test_queues_show_finds_the_largest_field(server, link, count, permission, cl
 
 
 @pytest.mark.slow
-def test_full_memory_names_the_largest_field(server):
+def test_full_memory_finding_reports_largest_job_field(server):
     server.call("HSET", MAILS.key("77"), "returnvalue", "x" * 500_000)
     examining.fill_with_completed_jobs(server)
     finding = examining.get_finding(examining.diagnose_target(server), "memory.used")
@@ -100,7 +100,7 @@ def test_ordinary_queues_are_not_measured(server, link):
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("library", ["bullmq-4", "bullmq-5", "bullmq"])
-def test_slow_log_names_the_method_and_host(server, link, library):
+def test_slow_log_shows_method_and_host(server, link, library):
     server.call("CONFIG", "SET", "slowlog-log-slower-than", 0)
     server.call("CONFIG", "SET", "slowlog-max-len", 1000)
     run_bullmq(server, library, "methods")
@@ -122,7 +122,7 @@ def test_slow_log_names_the_method_and_host(server, link, library):
         ("bull:gone:meta", "obliterate()", "for obliterate() on bull:gone", "pass a count"),
     ],
 )
-def test_busy_server_names_the_script(key, operation, source, fix):
+def test_busy_server_finding_identifies_script(key, operation, source, fix):
     before = {"used_cpu_user": "0", "used_cpu_sys": "0"}
     slow = [SlowCommand(1, 0.2, "evalsha", key, "10.0.0.9", operation, "44522e23")] * 9
     load = ServerLoadSample(2, before, before | {"used_cpu_user": "2"}, slow)

@@ -76,9 +76,7 @@ def test_newest_backup_pod_explains_why_empty_volume_waits(state, what, do, clus
 @pytest.mark.parametrize(
     ("restore", "severity"), [(RUNNING, Severity.CRITICAL), ({"terminated": {}}, Severity.SERIOUS)]
 )
-def test_doctor_names_the_image_whether_or_not_a_pod_waits_for_it(
-    restore, severity, cluster_objects
-):
+def test_doctor_shows_image_whether_or_not_a_pod_waits_for_it(restore, severity, cluster_objects):
     owner = {"kind": "StatefulSet", "metadata": {"name": "redis"}, "spec": {"replicas": 1}}
     cluster_objects += [owner, make_server_pod(restore), make_archiver_pod(NO_IMAGE)]
     findings = {finding.id: finding for finding in run.doctor(THERE, SPEC).found}
@@ -114,7 +112,7 @@ def test_doctor_reports_a_supporting_pod_that_cannot_start(name, state, fix, clu
 
 @pytest.mark.parametrize("is_set_rendered", [False, True])
 @pytest.mark.parametrize("is_service_rendered", [False, True])
-def test_a_pod_rejected_mid_takeover_is_fixed_by_finishing_it(
+def test_pod_rejected_mid_takeover_is_fixed_by_finishing_it(
     is_set_rendered, is_service_rendered, cluster_objects
 ):
     rendered = objects.deployment(Spec())

@@ -152,7 +152,7 @@ def test_steady_completions_rule_out_a_blocked_event_loop(tmp_path):
     assert "lockDuration" not in stalling.do
 
 
-def test_a_blocked_event_loop_stays_among_the_causes(tmp_path):
+def test_blocked_event_loop_remains_a_possible_cause(tmp_path):
     with start_server(tmp_path, *SETTINGS) as server, run_application(server, "blocked-loop"):
         wait_until(lambda: server.call("ZCARD", "bull:mails:failed") >= 1, "a stalled job")
         result = diagnose_target(server)

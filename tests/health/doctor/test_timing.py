@@ -36,7 +36,7 @@ def test_every_queue_of_a_small_server_is_checked_over_a_network(tmp_path):
 
 @pytest.mark.pure
 @pytest.mark.parametrize("paused_losses", range(6))
-def test_the_event_loop_is_suspected_only_if_most_locks_were_lost_in_a_pause(paused_losses):
+def test_event_loop_is_suspected_only_if_most_locks_were_lost_in_a_pause(paused_losses):
     is_paused = [number < paused_losses for number in range(5)]
     rng = random.Random(paused_losses)  # noqa: S311
     for _order in range(10):

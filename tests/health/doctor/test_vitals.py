@@ -52,7 +52,7 @@ def diagnose_stalled_job(error, age=30, completed=0):
 
 @pytest.mark.pure
 @pytest.mark.parametrize("error", [STALLED_ERROR, LOST_LOCK, "Lock mismatch for job 1"])
-def test_a_stall_is_found_whichever_error_it_left(error):
+def test_stall_is_found_whichever_error_it_left(error):
     finding = diagnose_stalled_job(error)
     assert finding.id == "jobs.stalling"
     assert finding.is_active_problem is True

@@ -17,7 +17,7 @@ def make_waiting_sample(next_job: str = "7", release: str = "") -> ProbeSample:
     return ProbeSample(QueueSnapshot(MAILS, counts, next_jobs=(next_job,), release=release))
 
 
-def test_moving_queue_is_healthy():
+def test_queue_that_processes_jobs_is_healthy():
     assert evaluation.find_healthy_reason(make_waiting_sample(), make_waiting_sample()) == ""
     assert (
         evaluation.find_healthy_reason(
@@ -27,7 +27,7 @@ def test_moving_queue_is_healthy():
     )
 
 
-def test_new_job_at_the_head_is_not_progress():
+def test_new_job_at_list_head_does_not_count_as_progress():
     assert evaluation.find_healthy_reason(make_waiting_sample(), make_waiting_sample("8")) == ""
 
 

@@ -142,7 +142,7 @@ def test_unreachable_server_fails_only_a_strict_probe():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("language", [pytest.param("js", marks=pytest.mark.tier("node")), "python"])
-def test_snippet_without_sturdis_gives_the_same_verdict(language, tmp_path):
+def test_standalone_probe_snippet_matches_probe_command(language, tmp_path):
     text = (ROOT / "docs/workers.md").read_text()
     file, program = LANGUAGES[language]
     (lines,) = re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)

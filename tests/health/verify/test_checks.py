@@ -37,7 +37,7 @@ from tests.support.running import extract_commands
 pytestmark = pytest.mark.pure
 
 
-def test_a_healthy_server_passes_every_check():
+def test_healthy_server_passes_every_check():
     report = checks.check(Spec(), HEALTHY)
     assert get_non_passing(HEALTHY) == {}
     assert report.exit_status == 0
@@ -164,7 +164,7 @@ def test_each_risk_warns_without_changing_the_status(facts, check):
         with_info(maxclients=5),
     ],
 )
-def test_harmless_differences_pass(facts):
+def test_harmless_setting_differences_pass(facts):
     assert get_non_passing(facts) == {}
 
 
@@ -250,7 +250,7 @@ def test_everysec_fails_if_config_requires_always():
         (with_config(bind="127.0.0.1 10.0.0.5"), Verdict.WARN),
     ],
 )
-def test_access_is_judged_by_who_can_connect(facts, verdict):
+def test_access_check_depends_on_who_can_connect(facts, verdict):
     assert get_non_passing(facts).get("access") is verdict
     assert checks.check(Spec(), facts).exit_status == 0
 
@@ -262,7 +262,7 @@ def test_failure_outranks_unknown():
     assert report.counts == f"{USUAL_CHECKS - 3} checks passed, 1 failed, 1 unknown, 1 n/a"
 
 
-def test_names_the_engine_settings_that_were_not_compared():
+def test_reports_engine_settings_that_were_not_compared():
     spec = Spec(engine=Engine(settings={"notify-keyspace-events": "Ex"}))
     findings = {finding.check: finding for finding in checks.check(spec, HEALTHY).findings}
     assert "Not compared: notify-keyspace-events" in findings["configuration"].seen

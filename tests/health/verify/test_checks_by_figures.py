@@ -93,7 +93,7 @@ def test_disk_fails_below_one_rewrite_and_warns_below_two(free, base, dataset):
 
 @pytest.mark.slow
 @given(connected=COUNTS, most=st.integers(1, 100_000), rejected=COUNTS)
-def test_clients_are_judged_by_usage_and_rejections(connected, most, rejected):
+def test_clients_are_evaluated_by_usage_and_rejections(connected, most, rejected):
     facts = with_info(connected_clients=connected, maxclients=most, rejected_connections=rejected)
     verdict = get_check_finding(facts, "clients").verdict
     assert (verdict is Verdict.FAIL) == (100 * connected > 95 * most)
@@ -112,7 +112,7 @@ def test_warns_when_keys_without_ttl_exceed_a_tenth_of_memory(stray, limit):
 
 @pytest.mark.slow
 @given(completed=COUNTS, failed=COUNTS, events=COUNTS, wanted=COUNTS, size=SIZES)
-def test_queue_warning_names_the_exceeded_limit(completed, failed, events, wanted, size):
+def test_queue_warning_shows_exceeded_limit(completed, failed, events, wanted, size):
     facts = with_queue(completed, failed, events=events, events_bytes=size, events_limit=wanted)
     retention = get_check_finding(facts, "bullmq.retention")
     stream = get_check_finding(facts, "bullmq.events")

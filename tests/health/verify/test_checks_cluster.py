@@ -57,7 +57,7 @@ def make_container_change(**state: Any) -> Callable[[Manifest], None]:
     return change
 
 
-def test_a_healthy_deployment_passes_every_check():
+def test_healthy_deployment_passes_every_check():
     facts = replace(IN_CLUSTER, password_required=True)
     assert get_non_passing(facts) == {}
     assert (
@@ -309,7 +309,7 @@ def test_detects_deployment_faults(facts, check, verdict, expected):
 
 
 @pytest.mark.parametrize("reply", ["PONG", "NOAUTH Authentication required.", "LOADING Redis is"])
-def test_any_reply_proves_the_address_reachable(reply):
+def test_any_reply_means_address_is_reachable(reply):
     assert get_check_finding(
         with_cluster(from_another_pod=PingFromPod(reply, "")), "cluster.address"
     ).verdict is (Verdict.PASS)

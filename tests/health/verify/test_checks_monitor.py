@@ -45,11 +45,11 @@ def check_monitor(*prometheuses, **changes):
         (make_prometheus(make_selector("release", "NotIn", "stack"), {}), True),
     ],
 )
-def test_the_monitor_passes_only_if_both_selectors_match(found, is_selected):
+def test_monitor_passes_only_if_both_selectors_match(found, is_selected):
     assert check_monitor(found).verdict is (Verdict.PASS if is_selected else Verdict.FAIL)
 
 
-def test_the_missing_label_is_named_and_one_matching_prometheus_is_enough():
+def test_missing_label_is_named_and_one_matching_prometheus_is_enough():
     ignored = check_monitor(make_prometheus(STACK, {}))
     assert "Prometheus monitoring/main only selects ServiceMonitors" in ignored.seen
     assert ignored.seen.endswith("labeled release=stack")
@@ -73,7 +73,7 @@ def test_selectors_or_labels_that_cannot_be_read_are_unknown():
     )
 
 
-def test_a_cluster_without_any_prometheus_warns():
+def test_cluster_without_any_prometheus_warns():
     assert check_monitor().verdict is Verdict.WARN
 
 

@@ -54,7 +54,7 @@ AWAY = ReplicaView("redis://r:1", "it is down")
         (replace(WELL, replicas=()), "sentinel.replicas", Verdict.FAIL, "0 of 0"),
     ],
 )
-def test_judges_sentinel_replies(seen, check, verdict, evidence):
+def test_evaluates_sentinel_replies(seen, check, verdict, evidence):
     findings = checks.check(Spec(), replace(HEALTHY, sentinels=seen)).findings
     (result,) = (finding for finding in findings if finding.check == check)
     assert result.verdict == verdict, result.seen

@@ -23,7 +23,7 @@ from tests.support.healthy_facts import (
 pytestmark = pytest.mark.pure
 
 
-def test_checks_visible_only_elsewhere_do_not_change_the_status():
+def test_not_applicable_checks_do_not_affect_exit_code():
     facts = replace(HEALTHY, machine=NotVisible("elsewhere"))
     here_alone = {"persistence.disk", "memory.room", "memory.overcommit", "memory.hugepages"}
     assert get_non_passing(facts) == dict.fromkeys(here_alone, Verdict.NOT_APPLICABLE)
@@ -147,7 +147,7 @@ def test_no_check_of_queues_passes_after_a_partial_search(facts):
     )
 
 
-def test_a_partial_search_still_reports_what_it_found():
+def test_partial_search_still_reports_what_it_found():
     facts = replace(with_queue(release="6.2.0"), coverage=PARTIAL)
     assert get_non_passing(facts)["bullmq.release"] is Verdict.WARN
 
@@ -173,7 +173,7 @@ def test_only_a_complete_search_shows_that_a_server_is_a_cache(change):
 @pytest.mark.parametrize(
     ("explained", "verdict"), [(290 << 20, Verdict.PASS), (1 << 20, Verdict.UNKNOWN)]
 )
-def test_a_sample_of_keys_passes_only_if_it_accounts_for_the_data(explained, verdict):
+def test_key_sample_passes_only_if_it_covers_memory_usage(explained, verdict):
     sample = KeySample(
         looked_at=500, total=200_000, stray=0, stray_bytes=0, examples=(), other_bytes=explained
     )

@@ -46,7 +46,7 @@ pytestmark = pytest.mark.pure
         ({"a": "# new\nx 1\n"}, {"a": "# old\nx 1\n"}, ["a # old, not # new"]),
     ],
 )
-def test_a_difference_names_the_field_and_both_values(wanted, live, expected):
+def test_difference_shows_field_and_both_values(wanted, live, expected):
     assert [str(difference) for difference in find_drift(wanted, live)] == expected
 
 

@@ -64,7 +64,7 @@ def generate_findings(seed):
     ]
 
 
-def test_a_report_recommends_one_value_for_each_option():
+def test_report_recommends_one_value_for_each_option():
     repeated_patterns = set()
     for seed in range(150):
         _counts, findings = generate_findings(seed)

@@ -38,7 +38,7 @@ def make_facts(**fields):
         ({"connected_clients": 63_999}, "clients", Verdict.FAIL),
     ],
 )
-def test_judges_dragonfly_facts(fields, check, verdict):
+def test_evaluates_dragonfly_facts(fields, check, verdict):
     findings = checks.check(Spec(), make_facts(**fields)).findings
     assert [finding.verdict for finding in findings if finding.check == check] == [verdict]
 
@@ -83,7 +83,7 @@ def test_two_thread_headroom_is_given_only_when_unambiguous(cores, times):
     assert headroom.times == pytest.approx(times)
 
 
-def test_blocked_time_is_not_load():
+def test_blocking_commands_do_not_count_as_load():
     waits = "calls=1000,usec=50000000"
     load = compute_load(used_cpu_user="10.0", cmdstat_bzpopmin=waits, cmdstat_evalsha=waits)
     assert load.script_time_share == 0

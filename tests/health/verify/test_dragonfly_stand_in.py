@@ -94,7 +94,7 @@ def test_info_and_client_list_have_the_recorded_fields(tmp_path, mode, file):
     assert own["name"] == own["id"]
 
 
-def test_a_failed_snapshot_leaves_the_status_ok(tmp_path):
+def test_failed_snapshot_leaves_the_status_ok(tmp_path):
     with (
         dragonfly.fake_dragonfly(tmp_path / "data") as url,
         RedisConnection(address.parse(url)) as conn,
@@ -116,7 +116,7 @@ def test_a_failed_snapshot_leaves_the_status_ok(tmp_path):
         (dragonfly.UNDECLARED, ["{a}:1", "{a}:2", "b"]),
     ],
 )
-def test_its_flags_decide_which_keys_a_script_may_use(tmp_path, mode, allowed):
+def test_dragonfly_flags_control_script_key_access(tmp_path, mode, allowed):
     look = ("EVAL", "return redis.call('EXISTS', ARGV[1])", 1, "{a}:1")
     with (
         dragonfly.fake_dragonfly(tmp_path, mode) as url,

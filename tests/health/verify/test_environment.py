@@ -49,7 +49,7 @@ def make_deployment(folder, text, environment):
 @pytest.mark.parametrize(
     ("text", "environment"), [("", "prod"), ("", "stage"), ("", None), (ALIKE, "prod")]
 )
-def test_the_closest_environment_is_the_deployed_one(text, environment, tmp_path):
+def test_detects_deployed_environment_by_best_match(text, environment, tmp_path):
     assert find_closest_environment(*make_deployment(tmp_path, text, environment)) == environment
 
 
@@ -124,7 +124,7 @@ def test_matches_the_deployed_environment_whichever_object_differs(seed, tmp_pat
         ("storage: {size: 30Gi}", None),
     ],
 )
-def test_an_undeployed_edit_does_not_select_another_environment(edited, option, tmp_path):
+def test_undeployed_edit_does_not_select_another_environment(edited, option, tmp_path):
     deployed, _live = make_deployment(tmp_path, "storage: {size: 7Gi}", None)
     file, _live = make_deployment(tmp_path, edited, None)
     assert match_deployed(file, deployed.base.spec).option_value == option

@@ -74,7 +74,7 @@ def test_watch_alerts_on_the_limit(proxy):
 @pytest.mark.parametrize(
     ("command", "size"), [("verify", "lots"), ("doctor", "250"), ("watch --once", "-1mb")]
 )
-def test_an_invalid_limit_is_a_usage_error(proxy, command, size):
+def test_invalid_limit_is_a_usage_error(proxy, command, size):
     result = sturdis(*command.split(), proxy.url, env=os.environ | {"STURDIS_MAXMEMORY": size})
     assert error_code(result) == "usage"
     assert "STURDIS_MAXMEMORY" in result.stderr

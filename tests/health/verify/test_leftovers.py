@@ -165,7 +165,7 @@ def test_checks_run_when_the_register_is_denied(tmp_path, command):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_read_only_run_sends_nothing_that_writes(server, tmp_path):
+def test_read_only_run_sends_nothing_that_writes(server, tmp_path):
     with start_server(tmp_path, server=server) as running:
         sturdis("verify", "--write", get_url(running))
         assert get_used_commands(running) & get_write_commands(running), (

@@ -51,7 +51,7 @@ def test_advised_policy_includes_the_current_one(value, advised):
 
 
 @pytest.mark.parametrize("policy", [Unavailable("forbidden"), NotVisible("no Longhorn")])
-def test_a_policy_that_cannot_be_read_is_unknown(policy):
+def test_policy_that_cannot_be_read_is_unknown(policy):
     finding = check_lost_node(policy)
     assert finding.verdict is Verdict.UNKNOWN
     assert policy.reason in finding.seen
@@ -66,7 +66,7 @@ def test_lost_node_check_is_listed_only_if_configured():
 
 
 @pytest.mark.parametrize(("more", "words"), [({"tolerationSeconds": 300}, "300s"), ({}, "never")])
-def test_judges_the_tolerations_of_the_live_pod(more, words):
+def test_evaluates_the_tolerations_of_the_live_pod(more, words):
     toleration = {"operator": "Exists", "effect": "NoExecute"} | more
     finding = check_lost_node(make_setting(BOTH), tolerations=[toleration])
     assert finding.verdict is Verdict.FAIL

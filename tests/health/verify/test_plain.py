@@ -24,7 +24,7 @@ def get_verdict(check, pod):
 
 
 @pytest.mark.parametrize("check", ["persistence.lasting", "settings.lasting"])
-def test_settings_last_only_if_the_pod_has_the_rendered_arguments(check):
+def test_settings_persist_only_if_pod_has_rendered_arguments(check):
     assert get_verdict(check, PLAIN_POD) is Verdict.PASS
     assert get_verdict(check, LIVE_POD) is Verdict.UNKNOWN
 
@@ -33,6 +33,6 @@ def test_does_not_claim_that_the_aof_was_checked_at_startup():
     assert get_verdict("persistence.loaded", PLAIN_POD) is Verdict.NOT_APPLICABLE
 
 
-def test_a_service_that_still_leads_to_a_removed_proxy_is_unknown():
+def test_service_that_still_leads_to_a_removed_proxy_is_unknown():
     facts = with_live(SERVICE, put("spec", "selector", value=proxy_selector(SPEC)))
     assert get_check_finding(facts, "cluster.service", SPEC).verdict is Verdict.UNKNOWN

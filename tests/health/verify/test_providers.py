@@ -68,7 +68,7 @@ def test_provider_is_recognized_by_info_unless_more_is_known():
 
 
 @pytest.mark.pure
-def test_the_manual_has_a_row_for_each_provider():
+def test_manual_has_a_row_for_each_provider():
     rows = re.findall(r"(?m)^\| (.+?) \(`([a-z-]+)`\) \|", (ROOT / "docs/managed.md").read_text())
     assert rows == [(provider.name, provider.key) for provider in providers.PROVIDERS]
 
@@ -129,7 +129,7 @@ UNSEEN = {
 @pytest.mark.slow
 @with_server
 @pytest.mark.parametrize("key", providers.PROVIDERS_BY_KEY)
-def test_a_well_configured_server_fails_no_check(server, key):
+def test_well_configured_server_fails_no_check(server, key):
     with fake_provider(key, server.port) as proxy:
         findings = run_checks(proxy, key, writes=True)
     assert not [finding for finding in findings.values() if finding.verdict is Verdict.FAIL]
@@ -184,7 +184,7 @@ def test_doctor_exits_0_when_unknown_checks_are_accepted(server):
 @pytest.mark.parametrize(
     "key", [provider.key for provider in providers.PROVIDERS if not provider.is_container]
 )
-def test_advice_fits_the_provider(server, key):
+def test_advice_is_specific_to_provider(server, key):
     provider = providers.PROVIDERS_BY_KEY[key]
     with fake_provider(key, server.port) as proxy:
         proxy.info |= {"maxmemory_policy": "volatile-lru", "aof_enabled": "0"}
@@ -230,7 +230,7 @@ def test_elasticache_is_recognized_through_a_tunnel_and_keeps_its_version(server
 
 @with_server
 @pytest.mark.parametrize("left", [("ping", "info", "hello"), ()], ids=["but INFO", "all"])
-def test_a_used_up_quota_is_a_critical_finding(server, left):
+def test_used_up_quota_is_a_critical_finding(server, left):
     with rejecting_proxy(server.port) as proxy:
         proxy.answers_only = left
         url = proxy.url if left else proxy.url.replace("//", "//:secret@")  # AUTH is refused too
@@ -255,7 +255,7 @@ def test_checks_storage_quota(server, stored, verdict):
 
 @pytest.mark.slow
 @with_server
-def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
+def test_command_count_stays_below_printed_estimate(tmp_path):
     with start_server(tmp_path / "data") as own, fake_provider("upstash", own.port) as proxy:
         add_jobs(own, "mails", completed=600, waiting=600)
         sent = {}
@@ -313,7 +313,7 @@ def test_restore_counts_clients_without_client_list(tmp_path):
 
 
 @with_server
-def test_sizes_are_estimated_where_memory_usage_is_refused(tmp_path):
+def test_sizes_are_estimated_where_memory_usage_is_rejected(tmp_path):
     with start_server(tmp_path) as own, rejecting_proxy(own.port, "memory") as proxy:
         values = [f"{number:0500}" for number in range(200)]
         own.call("SET", "string", "".join(values))

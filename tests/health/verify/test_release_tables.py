@@ -43,7 +43,7 @@ def get_advised_upgrades(release):
     }
 
 
-def test_the_tested_releases_are_exactly_those_of_the_matrix():
+def test_tested_releases_are_exactly_those_of_the_matrix():
     tested = {
         (product, line) for product, lines in servers.TESTED_VERSIONS.items() for line in lines
     }
@@ -71,7 +71,7 @@ def test_unlisted_older_version_series_is_unknown(release):
 
 
 @pytest.mark.parametrize("release", ["redis 8.12.0", "redis 99.0.1", "valkey 9.2.0"])
-def test_a_version_newer_than_the_tables_passes_and_says_so(release):
+def test_version_newer_than_the_tables_passes_and_says_so(release):
     version, defects = check_version(servers.parse_server_version(release))
     assert version.verdict == Verdict.PASS
     assert defects.verdict == Verdict.PASS
@@ -79,7 +79,7 @@ def test_a_version_newer_than_the_tables_passes_and_says_so(release):
     assert defects.seen.startswith(f"{release} is newer than the list of known bugs")
 
 
-def test_a_newer_version_lists_the_data_loss_bug_that_no_known_version_fixes():
+def test_newer_version_lists_the_data_loss_bug_that_no_known_version_fixes():
     _version, of_redis = check_version(servers.parse_server_version("redis 99.0.0"))
     _version, of_valkey = check_version(servers.parse_server_version("valkey 99.0.0"))
     assert "interrupts a transaction" in of_redis.seen

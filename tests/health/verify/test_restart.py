@@ -99,7 +99,7 @@ def test_prompts_on_a_terminal(says, status, restarted):
 
 
 @pytest.mark.tier("embedded")
-def test_refuses_restart_that_would_lose_data():
+def test_rejects_restart_that_would_lose_data():
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         up.cli("config", "set", "appendonly", "no")

@@ -92,7 +92,7 @@ LOSES_JOBS = "This server can lose jobs: 1 check failed"
         "evicts only locks", "nothing to evict", "full", "lost at a restart", "restart refused",
     ],
 )  # fmt: skip
-def test_first_line_claims_only_what_the_checks_show(facts, answer, exit_code):
+def test_headline_is_supported_by_check_results(facts, answer, exit_code):
     report = build_report(facts)
     assert render_lines(report)[0] == answer
     assert report.exit_status == exit_code
@@ -110,7 +110,7 @@ def test_failures_precede_unknown_checks_and_warnings():
     assert lines[-1] == f"{HEALTHY.address}: {counts}"
 
 
-def test_an_outage_precedes_an_unsafe_setting():
+def test_outage_precedes_an_unsafe_setting():
     lines = render_lines(build_report(replace(FULL, config=CONFIG | {"appendonly": "no"})))
     assert extract_labels(lines) == ["fail[memory.used]", "fail[persistence.appendonly]"]
 
@@ -150,7 +150,7 @@ def test_ignored_failure_is_listed_but_not_in_headline():
     assert lines[-1].endswith(f"{USUAL_CHECKS - 1} passed, 1 ignored")
 
 
-def test_an_ignored_queue_is_named_while_another_is_reported():
+def test_ignored_queue_is_named_while_another_is_reported():
     (mails,) = with_queue(completed=20_000).queues
     reports = replace(mails, queue=replace(mails.queue, name="reports"))
     facts = replace(HEALTHY, queues=(mails, reports))
@@ -185,7 +185,7 @@ def test_verbose_adds_only_checks_without_a_problem(facts):
     ]
 
 
-def test_an_incomplete_search_is_not_a_pass():
+def test_incomplete_search_is_not_a_pass():
     lines = render_lines(
         build_report(replace(HEALTHY, coverage=SearchCoverage(keys=900, keys_searched=100)))
     )
@@ -193,7 +193,7 @@ def test_an_incomplete_search_is_not_a_pass():
     assert "  - only 100 of 900 keys were searched" in lines
 
 
-def test_a_cluster_can_lose_jobs_if_any_master_can():
+def test_cluster_can_lose_jobs_if_any_master_can():
     nodes = [
         build_report(replace(make_evicting_facts(policy), address=f"redis://node:{port}"))
         for port, policy in enumerate(("volatile-lru", "allkeys-lru"), start=7000)

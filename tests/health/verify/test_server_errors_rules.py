@@ -64,7 +64,7 @@ def test_one_error_has_one_finding_with_advice(facts, error, cause):
     assert get_check_finding(refusing, "bullmq.job").do == f"see {cause}"
 
 
-def test_a_function_is_killed_by_its_own_command():
+def test_busy_function_gets_function_kill_advice():
     busy = PingResult("BUSY Redis is busy running a script. You can only call FUNCTION KILL or", 1)
     advice = get_check_finding(replace(HEALTHY, ping=busy), "ping").do
     assert extract_commands(advice)[0] == "sturdis cli function kill"
@@ -78,7 +78,7 @@ def test_loading_shows_its_progress():
     assert result.seen.endswith("41.50% done, about 70s left")
 
 
-def test_a_managed_server_is_not_sent_config_set():
+def test_managed_server_is_not_sent_config_set():
     assert (
         "config set"
         not in get_check_finding(replace(HEALTHY, ping=SNAPSHOT, config=MANAGED), "ping").do
@@ -95,13 +95,13 @@ def test_no_snapshot_is_written_to_a_hijacked_path(folder):
 @pytest.mark.parametrize(
     ("size", "typed"), [(15164121907, "14gb"), (GIB * 6 // 10, "614mb"), (1_500_000, "1500000")]
 )
-def test_a_suggested_limit_is_a_round_number(size, typed):
+def test_suggested_limit_is_a_round_number(size, typed):
     assert render_steps(
         suggest_setting_change(HEALTHY, {"maxmemory": str(round_limit(size))})
     ).endswith(f"maxmemory {typed}")
 
 
-def test_a_setting_that_a_check_declares_is_requested():
+def test_setting_that_a_check_declares_is_requested():
     new = replace(checks.CHECKS[0], settings=("hz",))
     assert "hz" in checks.settings_to_read([new])
 

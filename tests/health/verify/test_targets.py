@@ -214,7 +214,7 @@ def test_scrape_ignores_proxies():
 
 
 @pytest.mark.tier("embedded")
-def test_a_server_without_a_free_connection_leaves_access_unknown(tmp_path):
+def test_server_without_a_free_connection_leaves_access_unknown(tmp_path):
     with start_server(tmp_path) as server:
         address = Address("127.0.0.1", server.port)
         with RedisConnection(address) as only:
@@ -226,7 +226,7 @@ def test_a_server_without_a_free_connection_leaves_access_unknown(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_the_password_check_is_not_mistaken_for_a_refused_application(tmp_path):
+def test_password_check_is_not_mistaken_for_a_refused_application(tmp_path):
     with start_server(tmp_path, "--requirepass", "hunter2", ready="-NOAUTH") as server:
         address = Address("127.0.0.1", server.port, password="hunter2")
         assert redis_target.is_password_required(address) is True
@@ -248,7 +248,7 @@ def test_checks_denied_by_acl_are_unknown(tmp_path):
     assert results["roundtrip"] == results["bullmq.job"] == results["role"] == "unknown"
 
 
-def test_an_address_where_nothing_listens_is_unreachable():
+def test_address_where_nothing_listens_is_unreachable():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     result = sturdis("verify", f"redis://127.0.0.1:{port}")
@@ -256,7 +256,7 @@ def test_an_address_where_nothing_listens_is_unreachable():
     assert error_code(result) == "target.unreachable"
 
 
-def test_a_host_that_does_not_exist_is_unreachable():
+def test_host_that_does_not_exist_is_unreachable():
     result = sturdis("verify", "redis://no-such-host.invalid")
     assert result.returncode == 13
     assert error_code(result) == "target.unreachable"

@@ -134,7 +134,7 @@ class SlowRoute(TcpProxy):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_a_slow_route_does_not_fail_the_test_job(tmp_path):
+def test_slow_route_does_not_fail_the_test_job(tmp_path):
     with start_server(tmp_path) as server, SlowRoute(server.port) as route:
         job = bullmq_job.run_probe_job(Address("127.0.0.1", route.port), "sturdis:verify:test")
         assert not isinstance(job, RefusedAttempt)
@@ -178,7 +178,7 @@ class PausesAtFirstWrite(TcpProxy):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_an_interrupted_verify_leaves_nothing_behind(tmp_path):
+def test_interrupted_verify_leaves_nothing_behind(tmp_path):
     with (
         run_local_server("--ephemeral", "--server", "embedded") as up,
         PausesAtFirstWrite(up.ready["port"]) as proxy,

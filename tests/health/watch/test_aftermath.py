@@ -122,7 +122,7 @@ def test_removed_failures_are_reported_as_dropped():
 
 
 @pytest.mark.parametrize(("completed", "ending"), [(5, "Resolved"), (2, OUTCOME_POSSIBLE_LOSS)])
-def test_stalled_jobs_must_be_seen_to_complete(completed, ending):
+def test_stall_alert_resolves_only_after_jobs_complete(completed, ending):
     stalled = FOUND | {"stalled": 5}
     (end,) = collect_resolutions(
         "jobs.stalled", stalled, stalled, {"completed": completed}, {}
@@ -143,7 +143,7 @@ def test_backlog_that_was_mostly_removed_is_not_reported_as_resolved(removed, en
     ("later_names", "options"),
     [(("crm",), [" --name crm"]), (("tax",), [" --name crm", " --name tax"]), (("",), [""])],
 )
-def test_retry_covers_exactly_the_failed_job_names(later_names, options):
+def test_suggested_retry_selects_only_failed_job_names(later_names, options):
     failing = FOUND | {"kept": 9, "failed": 3, "names": ("crm",)}
     rounds = failing, failing, failing | {"names": later_names}, {"kept": 9}, {"kept": 9}
     (end,) = collect_resolutions("jobs.name_failing", *rounds).values()

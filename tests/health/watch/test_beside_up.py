@@ -63,7 +63,7 @@ def test_with_sentinels_ignores_the_variables_of_another_server(variable, tmp_pa
         assert "\nredis_up 1" in read_metrics()
 
 
-def test_an_invalid_url_is_refused_before_a_server_starts(tmp_path):
+def test_invalid_url_is_rejected_before_a_server_starts(tmp_path):
     os.environ["STURDIS_NOTIFY"] = "no-url-s3cret"
     result = sturdis(
         "up", "--watch", "--data", str(tmp_path / "data"), "--port", "0", env=os.environ

@@ -50,7 +50,7 @@ def test_cron_checks_respect_silence_and_report_failed_heartbeat(tmp_path):
         ("--board", "javascript:alert(1)"),
     ],
 )
-def test_options_that_cannot_work_are_refused(tmp_path, words):
+def test_options_that_cannot_work_are_rejected(tmp_path, words):
     result = sturdis("watch", "redis://127.0.0.1:1", "--state", str(tmp_path / "none"), *words)
     assert error_code(result) == "usage"
     assert "s3cret" not in result.stderr

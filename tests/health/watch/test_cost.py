@@ -110,7 +110,7 @@ def test_healthy_check_takes_30_commands_and_10_for_each_queue(link, tmp_path):
         assert {figures.completed for figures in watcher.view.queues.values()} == {100}
 
 
-def test_cheap_read_matches_full_read_as_keys_change(link):
+def test_incremental_read_matches_full_read_as_keys_change(link):
     glances = QuickSnapshotReader()
     mails = [Queue("bull", "mails")]
     changes = (

@@ -76,7 +76,7 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
 
 
 @pytest.mark.slow
-def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
+def test_counts_survive_restart_and_gaps_are_unknown(link, tmp_path):
     make_idle_queue(link, "mails", 1)
     run_jobs(link, "mails", 5)
     with make_watcher(link, tmp_path) as watcher:
@@ -167,7 +167,7 @@ def test_failures_during_restart_are_reported_and_resolved_once(link, tmp_path):
     ("failed", "ignore", "entries"),
     [(2, (), 1), (0, (), 0), (2, ("watch.digest",), 0), (2, ("jobs.failed:mails",), 0)],
 )
-def test_a_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
+def test_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
     link, tmp_path, failed, ignore, entries
 ):
     make_idle_queue(link, "mails", 1)

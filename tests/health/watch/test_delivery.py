@@ -99,7 +99,7 @@ def test_chat_message_is_split_and_formats_commands_as_code():
         ("problem", Severity.CRITICAL, "&priority=min", "min"),
     ],
 )
-def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
+def test_ntfy_message_has_priority_and_link(kind, severity, query, priority):
     notice = Notice(kind, 2, replace(STUCK, severity=severity), recovery="workers are back")
     with hook() as ntfy:
         destination = AlertDestination(f"ntfy://{ntfy.place}/topic?mode=private{query}", "URL")
@@ -129,7 +129,7 @@ def test_ntfy_message_fits_size_limit():
 
 
 @LOADS_APPRISE
-def test_slack_gets_a_text_for_its_notification():
+def test_slack_message_has_fallback_text():
     with hook() as slack:
         destination = AlertDestination(
             "slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ", "URL"
@@ -180,7 +180,7 @@ def test_ntfy_gets_its_message_if_apprise_makes_the_limit_read_only(fixed_limit)
 
 @LOADS_APPRISE
 @pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
-def test_teams_gets_blank_lines_and_whole_commands_without_code_style(tmp_path):
+def test_teams_message_uses_blank_lines_and_plain_commands(tmp_path):
     undo = make_step("undo it", f"sturdis restore /{'long' * 300} --name 'a*'")
     notice = Notice("event", 2, STUCK.revise(steps=undo), lost_jobs=1)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -204,7 +204,7 @@ def test_test_message_also_tries_the_heartbeat(answer, status):
     assert ("did not record the ping" in result.stdout) is bool(status)
 
 
-def test_a_misspelled_option_is_named_and_its_value_is_not():
+def test_misspelled_option_is_named_and_its_value_is_not():
     result = sturdis("watch", "redis://127.0.0.1:1", "--notfy", "http://127.0.0.1:1/s3cret")
     assert "--notfy" in result.stderr.splitlines()[0]
     assert "did you mean --notify?" in result.stderr
@@ -282,7 +282,7 @@ def read_card(payload):
         ("risk", Severity.SERIOUS, "#3AA3E3"),
     ],
 )
-def test_a_chat_shows_the_severity_as_a_color(service, kind, severity, color):
+def test_chat_shows_the_severity_as_a_color(service, kind, severity, color):
     notice = Notice(kind, 2, replace(STUCK, severity=severity))
     assert read_card(post_to_chat(service, notice))[0] == color
 
@@ -290,7 +290,7 @@ def test_a_chat_shows_the_severity_as_a_color(service, kind, severity, color):
 @LOADS_APPRISE
 @pytest.mark.parametrize("service", CHAT_URLS)
 @pytest.mark.parametrize("seed", range(10))
-def test_a_code_block_parses_to_the_arguments_of_its_command(service, seed):
+def test_code_block_parses_to_the_arguments_of_its_command(service, seed):
     random = Random(seed)  # noqa: S311  no secret
     tokens = ["`", "``", "```", "'", " ", "*a*", "_", "\\", "&", ">", "# ", ":smile:", "u@h"]
     arguments = ["sturdis", *("".join(random.choices(tokens, k=6)) for _argument in range(3))]
@@ -314,7 +314,7 @@ def test_chat_message_escapes_markup_and_mentions_in_names(service, name):
 
 
 @LOADS_APPRISE
-def test_the_options_in_a_discord_url_still_apply():
+def test_options_in_a_discord_url_still_apply():
     notice = Notice("problem", 2, STUCK)
     assert "embeds" not in post_to_chat("discord", notice, "?format=text")
     assert post_to_chat("discord", notice, "?ping=@here")["content"].endswith("@here")

@@ -173,7 +173,7 @@ def test_alert_expires_if_job_name_no_longer_runs():
     assert story.notices[-1].effective_outcome == "No longer watched"
 
 
-def test_unnamed_successes_may_belong_to_a_failing_name():
+def test_success_with_unknown_name_may_resolve_failing_job_name():
     story = Story()
     for job in range(400):
         end = "completed" if job % 50 else "failed"
@@ -237,7 +237,7 @@ def test_retried_failures_do_not_alert(jobs):
     assert story.activity.recent.retried == jobs
 
 
-def test_the_retry_of_another_job_cancels_no_failure():
+def test_retrying_other_job_does_not_cancel_failure():
     story = Story("mails:failures=none")
     story.run(end="failed")
     story.run(end="failed")
@@ -260,7 +260,9 @@ def test_falls_back_to_doctor_if_events_were_missed():
     ("every", "jobs", "rounds"), [(1, 200, 40), (60, 100, 150), (HOUR, 100, 96)]
 )
 @pytest.mark.parametrize("usual", [0.005, 0.08])
-def test_a_gradual_rise_is_reported_and_not_learned(usual, every, jobs, rounds, error):
+def test_gradual_failure_increase_alerts_and_does_not_shift_baseline(
+    usual, every, jobs, rounds, error
+):
     story = Story(every=every)
     assert story.steadily(1500 // jobs, jobs, make_outcome_picker(usual)) == []
     for step in range(rounds):
@@ -273,7 +275,7 @@ def test_a_gradual_rise_is_reported_and_not_learned(usual, every, jobs, rounds, 
 
 
 @pytest.mark.parametrize(("failures", "is_incident"), [(15, False), (45, True)])
-def test_a_high_usual_rate_needs_more_failures_to_rule_out_chance(failures, is_incident):
+def test_high_usual_rate_needs_more_failures_to_rule_out_chance(failures, is_incident):
     story = Story()
     usual = cycle(["failed", "completed", "completed"])
     assert story.steadily(30, 30, usual.__next__) == []
@@ -284,7 +286,7 @@ def test_a_high_usual_rate_needs_more_failures_to_rule_out_chance(failures, is_i
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("usual", [0.2, 0.3])
-def test_a_new_error_that_grows_is_reported_where_many_jobs_always_fail(usual, seed):
+def test_new_error_that_grows_is_reported_where_many_jobs_always_fail(usual, seed):
     rng, story = random.Random(seed), Story(every=HOUR)  # noqa: S311  no secret
 
     def run_an_hour(bug_share):
@@ -327,7 +329,7 @@ def test_failing_job_name_is_one_incident_until_it_succeeds(batch, pause, has_ru
 
 
 @pytest.mark.parametrize("end", ["failed", "delayed"])
-def test_the_first_success_of_another_name_resolves_nothing(end):
+def test_success_of_other_job_name_does_not_resolve_alert(end):
     story = Story()
     for _job in range(60):
         story.run("invoice", end)

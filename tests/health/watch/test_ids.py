@@ -21,14 +21,14 @@ def test_every_documented_id_is_known(page, section):
     assert list(check_rule_ids(ids)) == []
 
 
-def test_a_misspelled_id_gets_a_suggestion_and_a_pattern_none():
+def test_misspelled_id_gets_a_suggestion_and_a_pattern_none():
     (warning,) = check_rule_ids(["worker.none:mails", "workers.*", "unseen.archive", "aof.off"])
     assert (
         warning == '--ignore worker.none:mails matches no finding ID; did you mean "workers.none"?'
     )
 
 
-def test_a_misspelled_queue_gets_a_suggestion():
+def test_misspelled_queue_gets_a_suggestion():
     rules = ["workers.none:mials", "workers.none:bull:mails", "jobs.lost:m*", "archive"]
     (warning,) = check_rule_queues(rules, [Queue("bull", "mails")])
     assert warning.endswith('matches no existing queue; did you mean "mails"?')

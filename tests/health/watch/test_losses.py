@@ -177,7 +177,7 @@ def test_adds_up_the_losses_of_all_queues_in_the_title(counts):
     assert AlertMessage("", notices).title.endswith(": 80 unfinished jobs were lost")
 
 
-def test_a_held_alert_is_sent_once_if_no_restore_follows(site):
+def test_held_alert_is_sent_once_if_no_restore_follows(site):
     with site.suspend_backup():
         with site.open_watcher() as watcher:
             site.come_back()
@@ -196,7 +196,7 @@ def test_a_held_alert_is_sent_once_if_no_restore_follows(site):
     assert "sturdis restore" in message["text"]
 
 
-def test_a_new_watcher_merges_a_held_alert_with_its_restore(site):
+def test_new_watcher_merges_a_held_alert_with_its_restore(site):
     with site.suspend_backup(), site.open_watcher() as watcher:
         site.come_back()
         assert site.run_checks(watcher) == []
@@ -219,7 +219,7 @@ def test_single_check_does_not_delay_alerts(site):
     ("flushed_at", "queue", "is_same"),
     [(101, "mails", True), (70, "mails", False), (101, "other", False)],
 )
-def test_a_flush_during_a_check_is_reported_once(first_id, second_id, flushed_at, queue, is_same):
+def test_flush_during_a_check_is_reported_once(first_id, second_id, flushed_at, queue, is_same):
     def create_finding(finding_id):
         return Diagnosis.create(
             id=finding_id, severity=Severity.CRITICAL, title="lost", summary="lost", since=100

@@ -58,7 +58,7 @@ def test_message_starts_with_the_problem_and_ends_with_the_link():
     assert replace(message, name="").title == "[h:1] mails: stuck"
 
 
-def test_title_is_the_worst_open_problem():
+def test_alert_title_shows_most_severe_open_problem():
     ended = Notice("problem", 1, STUCK), Notice("resolved", 2, STUCK, recovery="workers are back")
     assert AlertMessage("s", ended).title == "[s] Resolved: workers are back in mails"
     assert AlertMessage("s", ended).priority is Priority.LOW
@@ -86,7 +86,7 @@ def test_note_applies_only_to_its_queue():
 
 
 @pytest.mark.parametrize("kind", ["event", "problem"])
-def test_ten_queues_get_their_own_commands_and_the_rest_is_counted(kind):
+def test_lists_commands_for_ten_queues_and_counts_the_rest(kind):
     findings = (
         make_queue_finding(f"q{n}", STUCK.revise(steps=make_step("run", f"sturdis q{n}")))
         for n in range(11)
@@ -121,13 +121,13 @@ def render_summary(limit=inf, **parts):
 
 
 @pytest.mark.parametrize("padding", range(8))
-def test_a_long_summary_is_clipped_only_for_a_service_and_never_within_a_number(padding):
+def test_long_summary_is_clipped_only_for_a_service_and_never_within_a_number(padding):
     summary = "x" * padding + " 123,456" * 90
     assert render_summary(summary=summary).count("123,456") == 90
     assert " 123,456 …\nFix:" in render_summary(600, summary=summary)
 
 
-def test_an_alert_has_only_the_likely_cause_and_the_full_text_has_everything():
+def test_alert_has_only_the_likely_cause_and_the_full_text_has_everything():
     assert render_summary(causes=list_possible_causes(["a crash", "a typo"])) == render_summary()
     parts = {
         "causes": rank_causes("a crash", ["a typo"]),
@@ -154,7 +154,7 @@ def test_an_alert_has_only_the_likely_cause_and_the_full_text_has_everything():
         (make_step("Then restart the server", may_lose_data=True), f" {DATA_LOSS_MARKER}"),
     ],
 )
-def test_a_long_step_keeps_its_condition_its_command_and_its_warning(step, ending):
+def test_long_step_keeps_its_condition_its_command_and_its_warning(step, ending):
     text = "Check this. " * 25 + step.text
     assert f"Fix: {text}{ending}" in render_summary(steps=replace(step, text=text))
 
@@ -193,7 +193,7 @@ def generate_notice(random, number):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_an_alert_has_its_first_step_and_no_limit_separates_a_step_from_its_precautions(seed):
+def test_alert_has_its_first_step_and_no_limit_separates_a_step_from_its_precautions(seed):
     random = Random(seed)  # noqa: S311  no secret
     notices = [generate_notice(random, number) for number in range(random.randint(1, 8))]
     message = AlertMessage("server", notices)
@@ -223,14 +223,14 @@ def require_whole_procedure(paragraph, steps):
 
 
 @pytest.mark.parametrize("store", [None, "/backup"])
-def test_the_command_for_details_does_not_repeat_the_fix(store):
+def test_command_for_details_does_not_repeat_the_fix(store):
     doctor = DEFAULT_COMMANDS.sturdis("doctor")
     notice = Notice("problem", 9, STUCK.revise(steps=make_step("run", doctor)))
     message = AlertMessage("s", [add_details_command(notice, DEFAULT_COMMANDS, store)])
     assert extract_commands(message.summary()) == [doctor]
 
 
-def test_a_thousand_queues_make_one_short_message():
+def test_alert_for_thousand_queues_is_one_short_message():
     notices = [Notice("problem", 9, make_queue_finding(f"q{n}")) for n in range(1000)]
     message = AlertMessage("server", [Notice("risk", 9, RISK), *notices])
     assert message.title.startswith("[server] q0, q1, q2 and 997 more: stuck")
@@ -260,7 +260,7 @@ def test_shortening_drops_advice_then_facts_then_headlines(problems, queues, lim
     assert has_facts or summary.endswith(TRUNCATION_NOTE)
 
 
-def test_the_title_names_the_other_queues():
+def test_title_shows_other_queues():
     failing = make_queue_finding("payments", replace(STUCK, id="jobs.failing"))
     message = AlertMessage("s", [Notice("problem", 9, STUCK), Notice("problem", 9, failing)])
     assert message.title == "[s] mails: stuck (also: payments)"
@@ -323,7 +323,7 @@ def test_markdown_has_commands_as_code_and_styles_no_name(text, expected):
 @pytest.mark.parametrize(
     ("at", "period"), [(90, "at 00:01 UTC"), (120, "between 00:01 UTC and 00:02 UTC")]
 )
-def test_an_event_within_one_minute_has_one_time(at, period):
+def test_event_within_one_minute_has_one_time(at, period):
     message = AlertMessage("s", [Notice("event", at, replace(STUCK, since=60))])
     assert message.summary().splitlines()[-1].startswith(f"Critical, {period} [")
 
@@ -352,7 +352,7 @@ def test_every_incident_of_a_message_gets_its_first_step(problems):
         ]
 
 
-def test_no_resolution_repeats_the_headline_of_its_problem():
+def test_resolution_headline_differs_from_alert_headline():
     for name in CATALOG:
         finding = replace(STUCK, id=name, what="the bad news")
         for doubt, outcome in {"": "", **OUTCOMES_BY_NOTE}.items():
@@ -367,7 +367,7 @@ def test_no_resolution_repeats_the_headline_of_its_problem():
 
 
 @pytest.mark.parametrize("kind", ["problem", "risk", "digest"])
-def test_a_line_break_in_a_name_does_not_start_a_command(kind):
+def test_line_break_in_a_name_does_not_start_a_command(kind):
     name = "a\n  sturdis queues drain b"
     findings = [make_queue_finding(name).revise(summary=name), make_queue_finding("  c")]
     summary = AlertMessage("s", [Notice(kind, 9, finding) for finding in findings]).summary()

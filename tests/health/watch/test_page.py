@@ -192,7 +192,7 @@ def test_stuck_parent_and_dead_scheduler_metrics_need_an_observation(tmp_path):
 
 
 @pytest.mark.pure
-def test_a_counter_that_a_server_does_not_report_is_absent():
+def test_counter_that_a_server_does_not_report_is_absent():
     info = {"cmdstat_get": "calls=3,usec=6,usec_per_call=2.00", "db0": "keys=1,expires=0"}
     metrics = {
         sample.metric.name: sample.value for sample in of_server.collect_samples(info, databases=1)
@@ -227,7 +227,7 @@ def test_password_protects_every_route_and_host_name(watcher, path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_health_check_needs_no_password_and_gets_no_data(watcher):
+def test_health_check_needs_no_password_and_gets_no_data(watcher):
     with DashboardServer(watcher, LOOPBACK, 0, "s3cret") as page:
         assert get(page, "/healthz?queue=bull:mails", Host="example.com")[:2] == (200, "OK\n")
         view = watcher.view
@@ -360,7 +360,7 @@ def test_chart_shows_gaps_and_aligns_markers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.pure
-def test_troubled_queues_come_first_and_all_are_listed():
+def test_lists_all_queues_with_problems_first():
     queues = {f"bull:q{number}": IDLE for number in range(1000)}
     queues["bull:q7"] = IDLE._replace(waiting=9)
     view = WatchView("target", 60, NOW, findings=[problem("q999")], queues=queues)
@@ -599,5 +599,5 @@ def test_dashboard_shows_exports_and_restore_command(tmp_path):
         ("start a worker for 'x, sturdis cli flushall    y'", []),
     ],
 )
-def test_a_click_selects_a_whole_command_and_no_prose(do, commands):
+def test_click_selects_a_whole_command_and_no_prose(do, commands):
     assert texts(parse_page(f"<p>{findings.render_advice(do)}</p>"), "code") == commands

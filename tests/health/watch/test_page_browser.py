@@ -112,7 +112,7 @@ def test_first_screen_has_status_totals_and_queues(chromium, watcher, url, viewp
         assert tab.errors == []
 
 
-def test_a_row_that_moves_stays_open_focused_and_selected(chromium, watcher, url):
+def test_row_that_moves_stays_open_focused_and_selected(chromium, watcher, url):
     watcher.view = make_view(make_problem(7))
     with browser.visit(chromium, url, permissions=["clipboard-read"]) as tab:
         page = tab.page
@@ -135,7 +135,7 @@ def test_a_row_that_moves_stays_open_focused_and_selected(chromium, watcher, url
         assert tab.errors == []
 
 
-def test_an_update_keeps_the_scroll_position_and_typed_text(chromium, watcher, url):
+def test_update_keeps_the_scroll_position_and_typed_text(chromium, watcher, url):
     with browser.visit(chromium, url, browser.PHONE) as tab:
         page = tab.page
         page.get_by_role("searchbox").fill("ord")

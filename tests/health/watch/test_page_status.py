@@ -24,7 +24,7 @@ pytestmark = pytest.mark.pure
 HEALTHY = WatchView("t", 60, NOW, queues={"bull:a": IDLE, "bull:b": IDLE})
 
 
-def test_a_critical_finding_without_an_alert_is_a_problem():
+def test_critical_finding_without_an_alert_is_a_problem():
     root = render_page(replace(HEALTHY, unalerted=[problem("b")]))
     assert texts(root, ".//h1") == ["1 problem"]
     assert texts(root, "head/title") == ["1 problem · Sturdis"]
@@ -46,7 +46,7 @@ def test_a_critical_finding_without_an_alert_is_a_problem():
         ({"counts": {"bull:a": {"waiting": 2_000}}}, "ok partly checked"),
     ],
 )
-def test_status_of_a_queue(changes, status):
+def test_computes_queue_status(changes, status):
     assert queue_table(render_page(replace(HEALTHY, **changes)))["bull:a"]["Status"] == status
 
 
@@ -66,7 +66,7 @@ def test_totals_never_count_an_unknown_value_as_zero():
     assert texts(render_page(view), totals) == ["7", "unknown", "unknown", "≥1", "unknown"]
 
 
-def test_a_problem_expands_to_evidence_causes_and_fix():
+def test_problem_expands_to_evidence_causes_and_fix():
     finding = problem("a").revise(
         summary="3 jobs",
         impact="Jobs wait.",

@@ -101,7 +101,7 @@ def test_one_name_in_backoff_is_reported_and_only_its_jobs_are_promoted(server, 
 
 
 @pytest.mark.tier("node")
-def test_a_queue_that_is_stopped_by_a_rate_limit_is_reported(server, tmp_path):
+def test_queue_that_is_stopped_by_a_rate_limit_is_reported(server, tmp_path):
     with (
         application(ExportBackupEnv(server, tmp_path / "store")) as app,
         make_watcher(server, tmp_path) as watching,
@@ -149,9 +149,7 @@ def test_growing_memory_is_not_mistaken_for_lost_permissions(server, tmp_path):
 
 
 @pytest.mark.parametrize("fails_at_start", [False, True])
-def test_a_critical_finding_without_an_alert_reaches_the_dashboard(
-    server, tmp_path, fails_at_start
-):
+def test_critical_finding_without_an_alert_reaches_the_dashboard(server, tmp_path, fails_at_start):
     make_idle_queue(server, "mails", 1)
     with make_watcher(server, tmp_path) as watching:
         if not fails_at_start:
@@ -174,7 +172,7 @@ def test_only_healthchecks_gets_fewer_pings_than_there_are_checks(server, tmp_pa
     assert monitor.beats == pings
 
 
-def test_the_guide_shows_the_alert_that_is_sent(server, tmp_path):
+def test_guide_shows_the_alert_that_is_sent(server, tmp_path):
     server.call_all(build_waiting_queue("invoices", 20))
     with make_watcher(server, tmp_path) as watching:
         sent = AlertMessage("", [wait_for_notice(watching)], "shop").to_dict()["text"]

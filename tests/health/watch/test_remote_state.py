@@ -64,7 +64,7 @@ def test_another_server_gets_the_lease_only_as_a_replacement(target, may_adopt, 
 
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(10))
-def test_one_watcher_acts_and_keeps_the_lease_while_it_runs(seed):
+def test_only_lease_holder_sends_alerts(seed):
     generator = random.Random(seed)  # noqa: S311
     storage = MemoryStorage()
     next_steps = {}
@@ -100,7 +100,7 @@ def test_one_watcher_acts_and_keeps_the_lease_while_it_runs(seed):
     ("local_time", "is_partial", "winner"),
     [(1, False, "stored"), (3, False, "local"), (3, True, "stored")],
 )
-def test_newer_complete_state_wins(tmp_path, local_time, is_partial, winner):
+def test_prefers_newer_complete_state(tmp_path, local_time, is_partial, winner):
     local = WatchState(
         "redis", saved_at=local_time, is_partial=is_partial, confirmed_backup="local"
     )

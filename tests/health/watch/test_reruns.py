@@ -81,7 +81,7 @@ def test_suggested_retry_excludes_unrelated_failures(seed):
 
 
 @pytest.mark.parametrize(("error", "has_warning"), [("declined", True), ("a bug", False)])
-def test_a_surge_of_an_everyday_error_gets_a_warning_with_its_retry(error, has_warning):
+def test_surge_of_an_everyday_error_gets_a_warning_with_its_retry(error, has_warning):
     random, story = Random(1), Story()  # noqa: S311  no secret
     story.steadily(40, 10, lambda: "failed" if random.random() < 0.1 else "completed", "declined")
     story.steadily(2, 100, lambda: "failed" if random.random() < 0.7 else "completed", error)

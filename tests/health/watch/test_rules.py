@@ -66,7 +66,7 @@ def test_idle_producer_appears_in_digest_until_learned():
         assert ("producer.stopped" in story.unusual) == is_unusual
 
 
-def test_missed_events_are_not_a_quiet_producer():
+def test_missed_events_are_not_reported_as_idle_producer():
     story = Story()
     story.steadily(60)
     story.now += HOUR
@@ -98,7 +98,7 @@ def test_misspelled_job_name_gets_a_suggestion(name, has_hint):
     assert ('Did you mean "cleanup"?' in story.notices[0].finding.do) == has_hint
 
 
-def test_names_with_ids_are_capped_and_evict_no_real_name():
+def test_reports_with_ids_are_capped_and_evict_no_real_name():
     story = Story()
     story.run("digest")
     story.run("digest")
@@ -115,7 +115,7 @@ def test_names_with_ids_are_capped_and_evict_no_real_name():
     assert formats.decode(stored, QueueStatsRecord) == story.tally.record
 
 
-def test_only_jobs_of_the_last_check_count_as_settled():
+def test_counts_only_jobs_finished_since_last_check():
     story = Story()
     story.add()
     story.round()

@@ -51,7 +51,7 @@ def test_any_other_url_is_left_to_apprise(url):
 
 
 @pytest.mark.slow
-def test_the_other_services_are_not_loaded():
+def test_other_services_are_not_loaded():
     script = (
         "import sys; from sturdis.health.watch.notify.delivery import AlertDestination\n"
         "for url in sys.argv[1:]: AlertDestination(url, '')\n"
@@ -67,7 +67,7 @@ def test_only_urls_of_discord_are_normalized(url):
     assert normalize_discord_url(url) == url
 
 
-def test_a_slack_plugin_without_the_private_method_is_left_unchanged():
+def test_slack_plugin_without_the_private_method_is_left_unchanged():
     stand_in = SimpleNamespace()
     add_previews(stand_in)
     assert vars(stand_in) == {}

@@ -75,7 +75,7 @@ def test_long_absent_replica_is_dropped_and_not_resolved():
 
 
 @pytest.mark.parametrize(("name", "resolves"), [("memory.used", True), ("archive", False)])
-def test_an_unreadable_backup_keeps_only_its_own_alerts_open(name, resolves):
+def test_unreadable_backup_keeps_only_its_own_alerts_open(name, resolves):
     finding = Diagnosis.create(id=name, severity=Severity.CRITICAL, title="trouble")
     checks = [Diagnoses("", [finding], [])] * 2 + [Diagnoses("", [], [NO_KEY])] * 5
     tracked = {}

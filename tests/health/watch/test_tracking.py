@@ -78,7 +78,7 @@ def test_finding_is_sent_once_and_resolves_only_when_observable(pattern, kinds):
         ("schedulers.dead", "xx,,,,.,", 8),
     ],
 )
-def test_key_sample_resolves_only_findings_it_cannot_miss(name, pattern, end):
+def test_key_sample_resolves_only_findings_that_it_covers(name, pattern, end):
     assert simulate_rounds(pattern, replace(STUCK, id=name, kind="kind")) == {
         2: "problem",
         end: "resolved",
@@ -192,7 +192,7 @@ def collect_subject_notes(*rounds):
     ],
     ids=["joins", "replaces", "for one round", "flaps", "returns much later"],
 )
-def test_new_subject_of_an_open_finding_is_sent_once(rounds, news):
+def test_new_item_in_open_finding_alerts_once(rounds, news):
     notes = {number: f"Newly affected: {name}." for number, name in news.items()}
     assert collect_subject_notes(*rounds.split()) == {2: "", **notes}
 

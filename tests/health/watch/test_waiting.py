@@ -32,7 +32,7 @@ def test_worker_downtime_during_deployment_does_not_alert(every, seconds, expect
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("minutes", "fetched"), [(10, 12), (60, 5), (300, 6)])
-def test_a_draining_backlog_belongs_to_its_outage(minutes, fetched):
+def test_draining_backlog_is_part_of_preceding_outage(minutes, fetched):
     story = Story()
     story.steadily(30)
     assert work(story, minutes, 4, 0, "workers.none") == [("problem", "workers.none")]
@@ -48,7 +48,7 @@ def test_a_draining_backlog_belongs_to_its_outage(minutes, fetched):
 
 
 @pytest.mark.parametrize("is_fetched", [False, True])
-def test_an_outage_goes_on_if_the_age_of_the_next_job_is_not_known(is_fetched):
+def test_outage_stays_open_if_job_age_is_unknown(is_fetched):
     story = Story()
     story.steadily(30)
     work(story, 10, 4, 0, "workers.none")
@@ -58,7 +58,7 @@ def test_an_outage_goes_on_if_the_age_of_the_next_job_is_not_known(is_fetched):
     assert story.quietly(3) == []
 
 
-def test_an_outage_ends_in_a_queue_that_is_never_empty():
+def test_outage_ends_in_a_queue_that_is_never_empty():
     story = Story()
     work(story, 1, 8, 0)
     work(story, 30, 4, 4)
@@ -77,7 +77,7 @@ def test_draining_burst_appears_in_digest_until_learned():
 
 
 @pytest.mark.parametrize(("days", "expected"), [(10, []), (20, [("problem", "queue.backlog")])])
-def test_an_old_burst_raises_the_limit_for_only_15_days(days, expected):
+def test_old_burst_raises_the_limit_for_only_15_days(days, expected):
     story = Story()
     story.steadily(30)
     assert work(story, 1, 1500, 20) + work(story, 120, 4, 20) == []
@@ -131,7 +131,7 @@ def test_long_job_that_holds_up_few_others_does_not_alert():
     assert "jobs.overlong" in story.unusual
 
 
-def test_a_job_that_always_runs_long_may_hold_up_others():
+def test_routinely_long_job_does_not_alert():
     story = Story()
     story.add("nightly")
     story.work(seconds=25 * MINUTE)
@@ -139,7 +139,7 @@ def test_a_job_that_always_runs_long_may_hold_up_others():
     assert work(story, 25, 1, 0, "workers.busy") + work(story, 5, 1, 50) == []
 
 
-def test_the_backlog_of_failing_jobs_belongs_to_their_incident():
+def test_backlog_of_failing_jobs_is_part_of_same_incident():
     story = Story()
     work(story, 30, 4, 4, seconds=1)
     for _round in range(60):
@@ -159,7 +159,7 @@ def test_max_wait_rule_overrides_baseline(limit, expected):
 
 
 @pytest.mark.parametrize("arriving", [0, 4])
-def test_a_rate_limit_of_hours_is_reported_at_once(arriving):
+def test_rate_limit_of_hours_is_reported_at_once(arriving):
     story = Story()
     story.steadily(30)
     story.limited_seconds = 10 * HOUR
@@ -169,7 +169,7 @@ def test_a_rate_limit_of_hours_is_reported_at_once(arriving):
     assert work(story, 4, 4, 50) == [("resolved", "queue.limited")]
 
 
-def test_a_short_rate_limit_is_reported_only_if_it_never_ends():
+def test_short_rate_limit_is_reported_only_if_it_never_ends():
     story = Story()
     story.steadily(30)
     story.limited_seconds = 5 * MINUTE
@@ -180,7 +180,7 @@ def test_a_short_rate_limit_is_reported_only_if_it_never_ends():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("growth", "is_reported"), [(1, False), (1.5, True), (1.8, True)])
-def test_a_daily_backlog_that_keeps_getting_longer_is_not_learned(growth, is_reported):
+def test_growing_daily_backlog_does_not_shift_baseline(growth, is_reported):
     story = Story()
     for day in range(7):
         rush = round(30 * growth**day)
@@ -191,7 +191,7 @@ def test_a_daily_backlog_that_keeps_getting_longer_is_not_learned(growth, is_rep
     assert bool(story.notices) is is_reported
 
 
-def test_a_gradual_slowdown_is_compared_with_the_time_before_it():
+def test_gradual_slowdown_is_compared_with_the_time_before_it():
     story = Story(every=HOUR)
     for step in range(40):
         for _job in range(100):
@@ -203,7 +203,7 @@ def test_a_gradual_slowdown_is_compared_with_the_time_before_it():
 
 
 @pytest.mark.parametrize(("fetched", "seconds", "cause"), [(0, 1, ["workers.none"]), (2, 3, [])])
-def test_an_incident_does_not_change_the_usual_wait_or_run_time(fetched, seconds, cause):
+def test_incident_does_not_change_the_usual_wait_or_run_time(fetched, seconds, cause):
     story = Story()
     work(story, 60, 4, 4, seconds=1)
     usual = story.activity.names["mail"]

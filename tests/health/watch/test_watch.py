@@ -93,7 +93,7 @@ def test_short_alert_for_missing_workers_has_its_first_step_and_points_to_doctor
 
 
 @pytest.mark.slow
-def test_an_alert_after_a_silence_has_the_command_for_details(server, tmp_path):
+def test_alert_after_a_silence_has_the_command_for_details(server, tmp_path):
     server.call_all(build_waiting_queue("mails", 3))
     with make_watcher(server, tmp_path) as watching:
         request_silence(tmp_path / "state", clock.now_ms() / 1000 + HOUR)
@@ -253,7 +253,7 @@ def test_processed_jobs_count_as_throughput_and_not_loss(server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error_texts", [False, True])
-def test_the_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_texts):
+def test_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_texts):
     now = clock.now_ms()
     failed = []
     for job in range(1, 21):
@@ -334,7 +334,7 @@ def test_resolution_counts_jobs_in_backoff_and_promotes_them(server, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
+def test_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
     fail_all(server)
     with make_watcher(server, tmp_path, ["workers.none"]) as watching:
         poll_notices(watching, 2)

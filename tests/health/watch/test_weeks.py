@@ -45,5 +45,5 @@ def test_digest_counts_every_permanently_failed_job():
     assert len(counts) <= 8
 
 
-def test_a_server_problem_that_returns_is_reported_once_each_time():
+def test_server_problem_that_returns_is_reported_once_each_time():
     assert [len(outage.alarms) for outage in server_trial(11, weeks=30)] == [1] * 60

@@ -36,7 +36,7 @@ def test_elects_the_most_up_to_date_member(case):
 
 
 @pytest.mark.parametrize("case", election_table.CONTAINMENT_CASES)
-def test_data_is_replaced_without_a_copy_only_on_proof(case):
+def test_skips_safety_copy_only_if_master_has_all_data(case):
     source, member, is_covered = election_table.CONTAINMENT_CASES[case]
     assert contains_all_writes(source, member) is is_covered
 
@@ -220,7 +220,7 @@ def test_no_fault_sequence_discards_writes_or_elects_a_stale_member():
 
 @pytest.mark.slow
 @given(st.from_regex(r"[a-z][a-z0-9-]{0,40}", fullmatch=True), st.integers(1, 65535))
-def test_a_new_sentinel_conf_names_the_master(name, port):
+def test_generated_sentinel_conf_points_to_master(name, port):
     me = SentinelPeer(1, "a" * 40)
     peer = SentinelPeer(2, "b" * 40)
     host = "127.0.0.1"

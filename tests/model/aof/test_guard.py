@@ -76,7 +76,7 @@ def test_recognizes_temporary_files():
         (b"", None),
     ],
 )
-def test_the_format_of_a_base_is_read_from_its_first_bytes(head, format_):
+def test_format_of_a_base_is_read_from_its_first_bytes(head, format_):
     assert servers.parse_rdb_format(head) == format_
     assert format_ is None or head.startswith(str(format_).encode())
 

@@ -43,7 +43,7 @@ def test_truncated_unit_is_omitted(written, data):
 
 
 @given(arguments)
-def test_frame_is_all_bytes_except_arguments(words):
+def test_framing_bytes_exclude_arguments(words):
     content = encode_command(words)
     framed = set(parse_layout(content).get_framing_offsets(0))
     assert bytes(

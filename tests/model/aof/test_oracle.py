@@ -31,7 +31,7 @@ def get_valid_length(path: Path) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
-def test_safe_end_matches_redis_check_aof(server, tmp_path):
+def test_truncation_point_matches_redis_check_aof(server, tmp_path):
     data = tmp_path / "data"
     with run_local_server("--data", str(data), "--server", server) as up:
         for number in range(3):

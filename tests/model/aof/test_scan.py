@@ -27,7 +27,7 @@ def find_boundary(units: list[bytes], cut: int) -> int:
 
 @pytest.mark.slow
 @given(UNITS, st.data())
-def test_safe_end_follows_the_last_complete_unit(units, data):
+def test_truncation_point_follows_last_complete_transaction(units, data):
     content = b"".join(units)
     cut = data.draw(st.integers(0, len(content)))
     result = scan([content[:cut]])
@@ -111,7 +111,7 @@ def test_classifies_every_truncation_of_a_transaction():
         (command(b"multi") + SET, 0, TailKind.OPEN_TRANSACTION, 42),
     ],
 )
-def test_classifies_the_tail(text, safe_end, tail, fault):
+def test_classifies_end_of_file(text, safe_end, tail, fault):
     assert scan([text], strict=True) == AofScanResult(len(text), safe_end, tail, fault)
 
 

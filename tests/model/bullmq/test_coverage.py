@@ -113,7 +113,7 @@ EXISTING = (
         ("videos", None),
     ],
 )
-def test_the_nearest_name_is_suggested(typed, asked):
+def test_nearest_name_is_suggested(typed, asked):
     nearest = suggest.find_closest_queue(queues.parse_queue_name(typed), EXISTING)
     assert (nearest and suggest.format_suggestion(nearest)) == asked
 

@@ -59,14 +59,14 @@ def test_runnable_or_unknown_keys_are_not_leaks(job):
         (b"sync:id:99::*/5 * * * *", "sync (*/5 * * * *)", 99),
     ],
 )
-def test_a_legacy_repeatable_is_read_from_its_key(member, shown, end_ms):
+def test_legacy_repeatable_is_read_from_its_key(member, shown, end_ms):
     scheduler = Scheduler.from_hash(member, 1, {})
     assert str(scheduler) == shown
     assert scheduler.end_ms == end_ms
     assert scheduler.has_template is False
 
 
-def test_the_limit_of_a_legacy_repeatable_is_read_from_its_last_job():
+def test_limit_of_a_legacy_repeatable_is_read_from_its_last_job():
     scheduler = Scheduler.from_hash(b"sync::::5000", 1, {})
     for count, expected in ((3, None), (2, ProblemKind.SCHEDULER_DEAD)):
         last = ScheduledJob(

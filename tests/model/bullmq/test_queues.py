@@ -82,11 +82,11 @@ def make_snapshot(**seen: Reply) -> QueueSnapshot:
         (WRONG, False),
     ],
 )
-def test_the_settings_of_bullmq_are_known(meta, is_bullmqs):
+def test_parses_bullmq_queue_settings(meta, is_bullmqs):
     assert make_snapshot(meta=meta).has_settings is is_bullmqs
 
 
-def test_a_key_of_another_type_is_not_counted():
+def test_key_of_another_type_is_not_counted():
     counts = make_snapshot(waiting=2, active=WRONG, failed=WRONG, events=WRONG, due=WRONG).counts
     assert counts["waiting"] == 2
     assert counts.keys().isdisjoint({"active", "failed"})

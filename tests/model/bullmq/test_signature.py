@@ -100,7 +100,7 @@ def test_headline_skips_leading_line_breaks_and_adds_the_cause():
 
 
 @pytest.mark.parametrize("message", ["", "\n\n", "\udcff", "aB" * 50_000, "a/" * 50_000])
-def test_any_text_has_a_short_signature(message):
+def test_error_signature_length_is_bounded(message):
     assert len(compute_signature(message)) <= MAX_SIGNATURE_LENGTH
     assert signature_id(message).isalnum()
 

@@ -25,7 +25,7 @@ def xor(data: bytes, at: int, error: bytes) -> bytes:
 @pytest.mark.slow
 @settings(max_examples=30)
 @given(st.binary(max_size=50_000), ERRORS, st.data())
-def test_the_checksum_locates_a_short_error_in_any_file(content, error, draw):
+def test_checksum_locates_up_to_three_corrupt_bytes(content, error, draw):
     original = content + checksum.crc64(content).to_bytes(8, "little")
     offset = draw.draw(st.integers(0, len(original) - len(error)))
     damaged = xor(original, offset, error)
@@ -37,7 +37,7 @@ def test_the_checksum_locates_a_short_error_in_any_file(content, error, draw):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize("commands", [b"", COMMANDS])
-def test_up_to_three_bytes_are_restored(server, commands):
+def test_corrects_up_to_three_corrupt_bytes(server, commands):
     data = bases.write(server).jobs
     rng = make_rng(1)
     for width in (1, 2, 3) * 3:

@@ -47,7 +47,7 @@ def encode_hash_with_ttls(count, fields):
     return record(REDIS_HASH_WITH_TTLS, b"tokens", earliest_expiry, encode_length(count), *fields)
 
 
-def test_every_field_that_reads_as_a_key_is_counted():
+def test_counts_hash_fields_that_could_be_mistaken_for_keys():
     tokens = encode_hash_with_ttls(1000, map(encode_token, range(1000)))
     data = build_rdb(b"REDIS0012", 41, jobs(range(20)), tokens, jobs(range(20, 40)))
 
@@ -72,7 +72,7 @@ def test_fields_between_a_shortened_hash_and_a_gap_do_not_become_keys(damaged_co
     assert prefixes.count(b"bull") == 40
 
 
-def test_an_id_counter_after_a_damaged_job_is_kept():
+def test_id_counter_after_a_damaged_job_is_kept():
     job = encode_large_job(99, make_rng(0)).replace(b'"to"', b'"\1\1"')
     counter = record(STRING, b"bull:mails:id", string(b"99"))
     kept = records(build_rdb(b"REDIS0011", 12, job, counter, jobs(range(10))))
@@ -81,7 +81,7 @@ def test_an_id_counter_after_a_damaged_job_is_kept():
 
 
 @pytest.mark.parametrize(("first_key", "kept"), [(b"bull:mails:99", 20), (b"cache:page", 0)])
-def test_the_name_of_a_lost_first_key_is_evidence_of_the_database(first_key, kept):
+def test_infers_database_from_name_of_lost_first_key(first_key, kept):
     first = record(STRING, first_key, string(b"x" * PAGE))
     data = build_rdb(b"REDIS0011", 21, first, jobs(range(20)))
     assert salvage(data[:SECTOR] + bytes(SECTOR) + data[2 * SECTOR :]).kept_key_counts[0] == kept
@@ -105,7 +105,7 @@ def test_stale_page_creates_no_false_keys_or_mixed_jobs(seed):
 
 
 @pytest.mark.parametrize("second_byte", [0x01, 0x02, 0xC0, 0xC1, 0xC2])
-def test_the_rest_of_a_damaged_expiry_is_not_a_record(second_byte):
+def test_rest_of_a_damaged_expiry_is_not_a_record(second_byte):
     """The low bytes of a time can be any type, followed by a short key or an integer key."""
     lock = record(STRING, b"bull:mails:7:lock", string(b"worker:0"))
     for first_byte in range(0x21):

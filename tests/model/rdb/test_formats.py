@@ -44,7 +44,7 @@ def zero_sector(data: bytes, at: int = 4 * SECTOR) -> bytes:
 
 
 @pytest.mark.parametrize("name", RECORDS)
-def test_a_record_is_read_and_survives_damage_elsewhere(name):
+def test_record_is_read_and_survives_damage_elsewhere(name):
     header, head, content, expected = RECORDS[name]
     data = rdb(header, head, SELECT_0, jobs(range(100)), content, jobs(range(100, 110)))
     verdict = verify(data, by_records=True)
@@ -74,7 +74,7 @@ def test_a_record_is_read_and_survives_damage_elsewhere(name):
         )
     ],
 )
-def test_a_real_server_loads_the_handmade_record(name, server):
+def test_real_server_loads_the_handmade_record(name, server):
     header, head, content, _elements = RECORDS[name]
     data = rdb(header, head, SELECT_0, content, jobs(range(1)))
     assert bases.load(matrix.BY_NAME[server].server, data).keys() == {
@@ -83,7 +83,7 @@ def test_a_real_server_loads_the_handmade_record(name, server):
     }
 
 
-def test_a_hash_whose_template_is_lost_is_a_loss():
+def test_hash_whose_template_is_lost_is_a_loss():
     data = rdb(b"REDIS0015", SELECT_0, jobs(range(9)), RECORDS["32"][2], jobs(range(10, 20)))
     (loss,) = salvage(data).losses
     assert loss.keys[-1] == b"k"

@@ -63,7 +63,7 @@ ENTRIES = st.lists(
 
 @pytest.mark.slow
 @given(ENTRIES)
-def test_a_ziplist_of_older_servers_is_read(entries):
+def test_ziplist_of_older_servers_is_read(entries):
     body = b""
     before = 0
     expected = []

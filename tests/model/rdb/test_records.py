@@ -9,7 +9,7 @@ from tests.support.rdb_samples import read_elements
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
-def test_each_value_has_the_elements_that_the_server_returns(server):
+def test_decoded_values_match_server_replies(server):
     base = bases.write(server)
     read = read_elements(base.data)
     assert {key: read.get(key) for key in base.elements} == base.elements

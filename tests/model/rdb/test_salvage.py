@@ -39,7 +39,7 @@ def _shift_records(data: bytes, by: int) -> bytes:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", bases.RELEASES)
-def test_all_of_an_intact_rdb_is_kept(server):
+def test_salvage_keeps_intact_rdb_unchanged(server):
     base = bases.write(server)
     salvaged = salvage(base.data)
     assert not salvaged.losses
@@ -103,7 +103,7 @@ def test_server_loads_the_salvaged_rdb(server):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", NEWEST)
-def test_damage_anywhere_in_a_large_value_invents_and_moves_no_key(server):
+def test_damaged_large_value_creates_no_false_or_misplaced_keys(server):
     data = bases.write(server).data
     truth = records(data)
     rng = make_rng("large values")
@@ -204,7 +204,7 @@ def test_lost_keys_are_named_where_their_names_are_readable(server):
 
 
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
-def test_a_job_with_damaged_text_is_lost_rather_than_changed(server):
+def test_job_with_damaged_text_is_lost_rather_than_changed(server):
     data = bases.write(server).jobs
     position = data.index(b'"text":"') + 8
     damaged = data[:position] + bytes(5) + data[position + 5 :]
@@ -258,7 +258,7 @@ NAMES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
 @pytest.mark.parametrize("kind", [*NAMES, "bitmaps"])
-def test_reading_resumes_whatever_the_keys_and_values_are(server, kind, tmp_path):
+def test_reading_resumes_regardless_of_the_keys_and_values_are(server, kind, tmp_path):
     compressed = "no" if kind == "bitmaps" else "yes"
     with start_server(tmp_path, "--rdbcompression", compressed, server=server) as instance:
         for number in range(600):
@@ -275,7 +275,7 @@ def test_reading_resumes_whatever_the_keys_and_values_are(server, kind, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
-def test_an_rdb_in_a_damaged_value_gives_no_keys(server, tmp_path):
+def test_rdb_embedded_in_damaged_value_is_not_parsed_as_keys(server, tmp_path):
     with start_server(tmp_path, "--rdbcompression", "no", server=server) as instance:
         for number in range(300):
             instance.call("SET", f"inner:{number}", make_rng(number).randbytes(40))
@@ -305,7 +305,7 @@ def test_records_that_were_written_twice_are_kept_once(server):
 
 
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
-def test_trailing_commands_are_left_to_the_caller(server):
+def test_salvage_does_not_consume_trailing_commands(server):
     data = bases.write(server).jobs
     damaged = KINDS["a page of zeros"](data, make_rng(5)) + COMMANDS
     assert salvage(damaged).end == len(data)
@@ -371,7 +371,7 @@ def test_page_of_an_older_rdb_is_recognized_by_its_keys(server):
 
 
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
-def test_a_damaged_length_hides_no_keys_that_follow(server):
+def test_recovers_keys_after_damaged_length(server):
     data = bases.write(server).jobs
     places = sorted(records(data).values())
     begins_as_text = (
@@ -409,7 +409,7 @@ def _damage_before_lock(data, neighbour):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
-def test_a_lock_keeps_its_expiry_whichever_key_precedes_it(server):
+def test_lock_keeps_its_expiry_whichever_key_precedes_it(server):
     data = bases.write(server).jobs
     for database, neighbour in [*records(data)][::3]:
         if database == 0 and not neighbour.endswith(b":lock"):

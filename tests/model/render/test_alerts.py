@@ -73,11 +73,11 @@ def test_includes_alerts_of_the_reference_deployment():
     assert "RedisQueueDepthHigh" not in rules, "no queue is named"
 
 
-def test_a_rule_names_no_host():
+def test_alert_rules_contain_no_host_names():
     assert "://" not in str(monitoring.build_prometheus_rule(SPEC))
 
 
-def test_the_monitor_selects_the_headless_service_and_its_port():
+def test_monitor_selects_the_headless_service_and_its_port():
     spec = Spec(name="cache", monitoring=Monitoring(exporter=Exporter(port=9200)))
     monitor = monitoring.build_service_monitor(spec)
     headless = network.build_headless_service(spec)
@@ -119,7 +119,7 @@ def decode_lua_string(text: str) -> str:
 
 
 @pytest.mark.slow
-def test_more_names_than_a_configmap_holds_are_refused():
+def test_more_names_than_a_configmap_holds_are_rejected():
     fits = tuple(f"{number:03}{'x' * 253}" for number in range(1000))
     assert len(pod_scripts.render_queue_script(Spec(monitoring=Monitoring(queues=fits)))) > 256_000
     too_long = tuple(f"{number:03}{'ü' * 253}" for number in range(1000))
@@ -127,7 +127,7 @@ def test_more_names_than_a_configmap_holds_are_refused():
         pod_scripts.render_queue_script(Spec(monitoring=Monitoring(queues=too_long)))
 
 
-def test_metadata_is_that_of_the_deployment():
+def test_alert_rule_metadata_matches_deployment():
     for manifest in (
         monitoring.build_prometheus_rule(SPEC),
         monitoring.build_service_monitor(SPEC),

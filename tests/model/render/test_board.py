@@ -70,7 +70,7 @@ def test_board_requires_pinned_image_and_password(board):
         specfile.read(f"monitoring: {{board: {board}}}", source="sturdis.yaml")
 
 
-def test_the_documented_image_has_the_packages_that_are_tested():
+def test_documented_image_has_the_packages_that_are_tested():
     (build,) = re.findall(
         r"```Dockerfile\n(.*?)```", (ROOT / "docs/board.md").read_text(), re.DOTALL
     )

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.tier("redis-server")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SHELLS)
-def test_the_probe_gives_the_server_its_renewed_certificate(name, tmp_path):
+def test_probe_gives_the_server_its_renewed_certificate(name, tmp_path):
     shell = shells.shell(name, shutil.which("redis-server") or "", tmp_path / "image", client=True)
     authority = Authority(tmp_path / "tls")
     files = authority.certificate("tls", LOOPBACK)

@@ -32,7 +32,7 @@ def causes_restart(name, old, new):
         ("redis.conf", "# Source:", "# See"),
     ],
 )
-def test_a_changed_comment_keeps_the_pod(name, old, new):
+def test_comment_change_does_not_restart_pod(name, old, new):
     assert not causes_restart(name, old, new)
 
 
@@ -51,7 +51,7 @@ def test_changed_code_replaces_the_pod(name, old, new):
 
 
 @pytest.mark.parametrize("name", [name for name in CONFIG["data"] if name.endswith(".sh")])
-def test_no_quoted_text_is_taken_for_a_comment(name):
+def test_quoted_text_is_not_parsed_as_comment(name):
     code = workload.strip_comments(name, CONFIG["data"][name])
     parsed = subprocess.run(["sh", "-n"], input=code, capture_output=True, text=True, check=False)
     assert parsed.returncode == 0, parsed.stderr

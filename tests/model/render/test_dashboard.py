@@ -21,7 +21,7 @@ def parse_model(config_map):
     return json.loads(text)
 
 
-def test_a_config_map_holds_the_dashboard_where_grafana_looks():
+def test_config_map_holds_the_dashboard_where_grafana_looks():
     config_map = dashboard.build_config_map(SPEC)
     assert config_map["metadata"]["labels"]["grafana_dashboard"] == "1"
     assert parse_model(config_map) == dashboard.build_dashboard_json(SPEC)
@@ -110,7 +110,7 @@ def test_queue_series_link_to_the_board():
     assert [bool(links) for links in linked] == [False] * (len(graphs) - 5) + [True] * 5
 
 
-def test_named_queues_are_drawn_too():
+def test_dashboard_charts_configured_queues():
     titles = [
         [panel["title"] for panel in dashboard.build_dashboard_json(spec)["panels"]]
         for spec in (Spec(), SPEC)

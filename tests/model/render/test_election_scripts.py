@@ -48,7 +48,7 @@ def random_line(rng):
 
 
 @pytest.mark.slow
-def test_the_script_elects_the_same_member(sh):
+def test_shell_script_and_python_elect_same_master(sh):
     rng = Random(1)  # noqa: S311  a seed
     cases = [(lines, master) for lines, master, _winner in election_table.ELECTIONS.values()]
     cases += [([random_line(rng) for _ in range(3)], rng.choice([None, 0, 2])) for _ in range(150)]
@@ -60,7 +60,7 @@ def test_the_script_elects_the_same_member(sh):
     assert [int(word) if word else None for word in printed] == expected
 
 
-def test_the_script_and_python_find_the_same_master_among_sentinels(sh):
+def test_script_and_python_find_the_same_master_among_sentinels(sh):
     """`ask` is a stand-in, which prints what redis-cli prints of the two replies."""
 
     def command(views):

@@ -65,14 +65,14 @@ def test_irreversible_upgrade_is_a_note():
 
 
 @pytest.mark.parametrize(("old", "new"), [("redis:8.0.2", "redis:7.0.15")])
-def test_each_environment_is_judged_by_its_own_server(old, new):
+def test_each_environment_is_evaluated_by_its_own_server(old, new):
     before = render_tree(environments={"prod": {"engine": make_engine(old)}, "stage": {}})
     after = render_tree(environments={"prod": {"engine": make_engine(new)}, "stage": {}})
     (problem,) = make_plan(before, after).problems
     assert problem.startswith("overlays/prod: redis 7.0.15")
 
 
-def test_an_environment_that_is_new_has_no_data():
+def test_new_environment_needs_no_upgrade_check():
     before = render_tree(engine=make_engine("redis:8.0.2"), environments={})
     after = render_tree(
         engine=make_engine("redis:8.0.2"),

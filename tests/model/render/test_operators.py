@@ -86,7 +86,7 @@ def run_probe(script: str, port: int, password: str = PASSWORD) -> bool:
 
 @pytest.mark.tier("redis-server")
 @pytest.mark.tier("pod-tools")
-def test_a_replica_is_unready_only_while_it_waits_for_a_live_master(tmp_path):
+def test_replica_is_unready_only_while_it_waits_for_a_live_master(tmp_path):
     delayed = ("--repl-diskless-sync-delay", "600")
     with start_server(tmp_path / "master", *CLOSED, *delayed, ready="-NOAUTH") as master:
         assert run_probe(operators.LIVENESS_SCRIPT, master.port)
@@ -111,7 +111,7 @@ def test_a_replica_is_unready_only_while_it_waits_for_a_live_master(tmp_path):
 
 
 @pytest.mark.tier("redis-server")
-def test_a_server_that_loads_is_alive_and_not_ready(tmp_path):
+def test_server_that_loads_is_alive_and_not_ready(tmp_path):
     with start_server(tmp_path) as server:
         server.call("EVAL", "for i = 1, 10000 do redis.call('SET', i, i) end", 0)
         server.call("SAVE")
@@ -175,7 +175,7 @@ def test_sentinel_is_ready_with_a_master_and_survives_restart(tmp_path):
     assert "Duplicate master name" in bare.stdout + bare.stderr
 
 
-def test_cli_states_the_drawbacks_first():
+def test_output_lists_operator_drawbacks_first():
     result = sturdis("render", "--as", "dragonfly")
     assert result.returncode == 0
     assert result.stdout.startswith("# there is no append-only file")

@@ -88,7 +88,7 @@ def test_resources_match_the_operator_crds(validators, form, spec):
     assert checked == (2 if form == "operator" else 1)
 
 
-def test_an_unknown_field_is_found(validators):
+def test_unknown_field_is_found(validators):
     *_others, sentinel = operators.render_redis_operator(Spec()).objects
     sentinel["spec"]["kubernetesConfig"]["imagePolicy"] = "Never"
     validator = validators[f"{sentinel['apiVersion']} {sentinel['kind']}"]
@@ -108,7 +108,7 @@ def test_deployment_services_do_not_select_operator_pods(form):
         assert not [selector for selector in selectors if selector.items() <= labels]
 
 
-def test_names_do_not_collide_with_the_deployment():
+def test_reports_do_not_collide_with_the_deployment():
     taken = {item["metadata"]["name"] for item in objects.deployment(Spec()).values()}
     _config, replication, sentinel = operators.render_redis_operator(Spec()).objects
     *_others, dragonfly = operators.render_dragonfly(Spec()).objects
@@ -148,12 +148,12 @@ def test_rejects_unsupported_config_keys(form, spec, why):
     assert why in error.value.why
 
 
-def test_a_dragonfly_that_would_not_start_is_refused():
+def test_dragonfly_that_would_not_start_is_rejected():
     with pytest.raises(UsageError, match="memory limit is too low"):
         operators.render_dragonfly(Spec(memory=Memory(limit="256Mi")))
 
 
-def test_a_name_that_dragonfly_would_read_as_a_flag_is_refused():
+def test_name_that_dragonfly_would_read_as_a_flag_is_rejected():
     """Service links give its pod DFLY_DRAGONFLY_PORT, and an unknown DFLY_ variable is fatal."""
     with pytest.raises(UsageError, match="under the name dfly"):
         operators.render_dragonfly(Spec(name="dfly"))
@@ -221,7 +221,7 @@ def test_warns_if_backup_is_not_rendered(form):
     assert any(cost.startswith("not rendered") and "archive" in cost for cost in costs)
 
 
-def test_an_update_waits_until_the_operator_has_linked_each_new_pod():
+def test_update_waits_until_the_operator_has_linked_each_new_pod():
     _config, replication, _sentinel = operators.render_redis_operator(Spec()).objects
     settings = replication["spec"]["kubernetesConfig"]
     probe = replication["spec"]["readinessProbe"]
@@ -240,7 +240,7 @@ def test_sentinel_fails_over_before_the_operator_sees_the_replaced_master():
     assert replication["spec"]["readinessProbe"]["initialDelaySeconds"] * 1000 >= failover
 
 
-def test_a_changed_setting_replaces_the_servers_and_not_the_sentinels():
+def test_changed_setting_replaces_the_servers_and_not_the_sentinels():
     _config, servers, sentinels = operators.render_redis_operator(Spec()).objects
     changed = operators.render_redis_operator(Spec(persistence=Persistence(fsync="always"))).objects
     assert changed[1]["metadata"]["annotations"] != servers["metadata"]["annotations"]

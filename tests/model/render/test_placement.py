@@ -113,7 +113,7 @@ def test_null_storage_class_uses_the_cluster_default():
     assert "storageClassName" not in template["spec"]
 
 
-def test_an_existing_claim_is_mounted_and_no_other_is_made():
+def test_existing_claim_is_mounted_and_no_other_is_made():
     manifests = render_manifests("storage: {existingClaim: jobs}")
     workload = manifests["statefulset.yaml"]["spec"]
     assert "volumeClaimTemplates" not in workload

@@ -105,7 +105,7 @@ def test_unsupported_key_suggests_full_profile(line, key):
 
 @pytest.mark.pure
 @pytest.mark.parametrize("text", ["profile: plain", "environments: {prod: {profile: plain}}"])
-def test_the_output_of_spec_show_is_the_same_spec(text):
+def test_output_of_spec_show_is_the_same_spec(text):
     reparsed = read(show.render_annotated_yaml(read(text)))
     assert reparsed.get_deployment("prod").spec == read(text).get_deployment("prod").spec
 
@@ -162,7 +162,7 @@ class Container:
 
 
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
-def test_the_server_has_the_settings_of_the_full_profile(server, shell, tmp_path):
+def test_server_has_the_settings_of_the_full_profile(server, shell, tmp_path):
     container = Container(server, shell, tmp_path, secret=None)
     setup = redis_conf.ServerSetup(str(tmp_path), LOOPBACK, container.port)
     with container.running(), container.link() as conn:
@@ -362,7 +362,7 @@ process.exit();
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
-def test_a_job_that_a_full_server_rejects_is_not_added_later(server, shell, tmp_path):
+def test_job_that_a_full_server_rejects_is_not_added_later(server, shell, tmp_path):
     """The README next to the manifests says so."""
     container = Container(server, shell, tmp_path, secret=None)
     node = [tiers.program("node"), "--input-type=module", "-e", ADD_WHILE_FULL, str(container.port)]

@@ -77,7 +77,7 @@ def test_pong_is_alive_and_ready(server, shell, tmp_path):
 
 @pytest.mark.slow
 @every_server
-def test_a_password_is_read_from_the_environment(server, shell, tmp_path):
+def test_password_is_read_from_the_environment(server, shell, tmp_path):
     needed = ("--requirepass", "the right one")
     with start_server_with_probe(shell, tmp_path, server, *needed, ready="-NOAUTH") as (
         _running,
@@ -93,7 +93,7 @@ def test_a_password_is_read_from_the_environment(server, shell, tmp_path):
 
 @pytest.mark.slow
 @every_server
-def test_a_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
+def test_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
     with (
         start_server(tmp_path / "data", server=server) as writer,
         RedisConnection(Address(LOOPBACK, writer.port)) as conn,
@@ -111,7 +111,7 @@ def test_a_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
 
 @pytest.mark.slow
 @every_server
-def test_a_server_that_refuses_writes_is_alive_and_ready(server, shell, tmp_path):
+def test_server_that_refuses_writes_is_alive_and_ready(server, shell, tmp_path):
     with start_server_with_probe(shell, tmp_path, server) as (running, probe):
         running.call("SET", "k", "v")
         (tmp_path / "data/dump.rdb").mkdir()  # so that a snapshot fails
@@ -128,7 +128,7 @@ def has_failed_snapshot(running: Server) -> bool:
 
 @pytest.mark.slow
 @every_server
-def test_a_server_that_runs_a_script_is_alive_and_ready(server, shell, tmp_path):
+def test_server_that_runs_a_script_is_alive_and_ready(server, shell, tmp_path):
     with (
         start_server_with_probe(shell, tmp_path, server, "--busy-reply-threshold", "1") as (
             running,
@@ -145,7 +145,7 @@ def test_a_server_that_runs_a_script_is_alive_and_ready(server, shell, tmp_path)
 
 @pytest.mark.slow
 @every_server
-def test_a_replica_without_its_primary_is_alive_and_not_ready(server, shell, tmp_path):
+def test_replica_without_its_primary_is_alive_and_not_ready(server, shell, tmp_path):
     alone = ("--replicaof", f"{LOOPBACK} 1", "--replica-serve-stale-data", "no")
     with start_server_with_probe(shell, tmp_path, server, *alone, ready="-MASTERDOWN") as (
         _running,

@@ -177,7 +177,7 @@ def test_routes_to_master_with_both_replicas_before_sentinels_agree(rig):
 
 
 @pytest.mark.slow
-def test_a_single_server_needs_no_votes_until_sentinels_name_another(rig):
+def test_single_server_needs_no_votes_until_sentinels_name_another(rig):
     for host in HOSTS:
         call(host, rig.sentinel_port, "SENTINEL", "REMOVE", NAME)
     call(HOSTS[0], rig.port, "CONFIG", "SET", "replica-announce-ip", "")

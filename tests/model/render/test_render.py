@@ -210,7 +210,7 @@ def test_rewrites_invalid_checksums(spec):
     assert "\0" not in sums.read_text()
 
 
-def test_a_name_that_is_too_long_is_an_error(spec):
+def test_name_that_is_too_long_is_an_error(spec):
     assert error_code(sturdis("render", "-o", "x" * 300)) == "output.file"
 
 

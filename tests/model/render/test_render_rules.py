@@ -39,7 +39,7 @@ def get_container(spec: Spec, name: str):
     )
 
 
-def test_the_defaults_are_the_deployment_of_the_readme():
+def test_defaults_are_the_deployment_of_the_readme():
     manifests = objects.deployment(Spec())
     workload = manifests["statefulset.yaml"]
     assert workload["metadata"]["name"] == workload["metadata"]["namespace"] == "redis"
@@ -100,7 +100,7 @@ def test_overlay_holds_only_differences(environment, size):
     assert operation["value"] == size
 
 
-def test_the_application_deploys_prod_from_the_repository():
+def test_application_deploys_prod_from_the_repository():
     application = yaml.safe_load(render_tree()["apps/infrastructure/redis.yaml"])
     assert application["spec"]["source"] == {
         "repoURL": "ssh://git.local/app.git",
@@ -133,7 +133,7 @@ def test_only_changed_settings_replace_the_pod():
     assert annotations("") != annotations("persistence: {fsync: always}")
 
 
-def test_the_pod_is_confined_and_has_no_token():
+def test_pod_is_restricted_and_has_no_service_account_token():
     pod = render_pod_spec(Spec())
     assert pod["automountServiceAccountToken"] is False
     user = pod["securityContext"]
@@ -178,7 +178,7 @@ def test_manifests_reference_a_secret_key_per_user_and_no_password():
     assert volume in render_pod_spec(spec)["volumes"]
 
 
-def test_the_exporter_counts_the_queues_that_are_watched():
+def test_exporter_counts_the_queues_that_are_watched():
     def scripts(text: str) -> list[str]:
         spec = specfile.parse(text, source="sturdis.yaml")
         exporter = get_container(spec, "redis-exporter")
@@ -259,7 +259,7 @@ def test_longhorn_class_is_rendered_separately_when_used():
     assert path not in render_tree("storage: {class: fast}")
 
 
-def test_the_engine_chooses_the_image():
+def test_default_image_depends_on_engine():
     image = get_container(Spec(engine=Engine(kind="valkey")), "redis")["image"]
     assert image == "valkey/valkey:9.1.2"
     assert get_container(Spec(storage=Storage(size="1Ti")), "redis")["image"] == "redis:8.2.10"
@@ -290,7 +290,7 @@ def test_any_valid_config_parses_as_both_yaml_versions(file):
 @pytest.mark.slow
 @given(valid_specs.files())
 @settings(max_examples=25)
-def test_the_bytes_are_the_same_with_and_without_libyaml(file):
+def test_bytes_are_the_same_with_and_without_libyaml(file):
     without = yamltext.make_dumper_class(yaml.SafeDumper)
     for manifest in objects.deployment(file.base.spec).values():
         assert yamltext.dump_document(manifest) == yamltext.dump_document(manifest, writer=without)

@@ -87,7 +87,7 @@ def test_assembled_scripts_pass_shellcheck(name, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_wheel_has_the_scripts(tmp_path):
+def test_wheel_has_the_scripts(tmp_path):
     with contextlib.chdir(Path(__file__).parents[3]):
         wheel = tmp_path / buildapi.build_wheel(str(tmp_path))
     render = (sys.executable, "-m", "sturdis", "render", "--stdout")
@@ -138,7 +138,7 @@ def replace_binaries(shell: Shell, **scripts: str) -> Path:
         ({"redis_server": "echo 'KeyDB v=6.3.4'", "redis_check_aof": ""}, "server.unknown"),
     ],
 )
-def test_an_image_that_cannot_serve_is_refused(scripts, code, shell, tmp_path):
+def test_rejects_image_without_usable_server(scripts, code, shell, tmp_path):
     data = tmp_path / "data"
     write(data, start_corpus.make_files())
     replace_binaries(shell, **scripts)

@@ -162,7 +162,7 @@ def test_sturdis_user_has_all_permissions(auth_server):
 
 @every_server
 @pytest.mark.tier("dash")
-def test_the_exporter_reads_no_value_and_writes_nothing(auth_server):
+def test_exporter_reads_no_value_and_writes_nothing(auth_server):
     with connect_as("default", auth_server) as conn:
         conn.call("SET", "bull:q:id", "1")
         conn.call("RPUSH", "bull:q:wait", "1")
@@ -178,7 +178,7 @@ def test_the_exporter_reads_no_value_and_writes_nothing(auth_server):
 @every_server
 @pytest.mark.tier("dash")
 @pytest.mark.tier("exporter")
-def test_the_real_exporter_scrapes_as_its_user(auth_server, tmp_path):
+def test_real_exporter_scrapes_as_its_user(auth_server, tmp_path):
     with connect_as("sturdis", auth_server) as conn:
         conn.call("RPUSH", "bull:seen:wait", "1", "2")
         conn.call("ACL", "LOG", "RESET")
@@ -259,7 +259,7 @@ def test_new_password_is_added_without_a_restart(auth_server):
 @pytest.mark.slow
 @every_server
 @pytest.mark.tier("dash")
-def test_a_password_that_is_being_replaced_survives_a_restart(dash, tmp_path):
+def test_password_that_is_being_replaced_survives_a_restart(dash, tmp_path):
     environ = {**PASSWORDS, "PREVIOUS_PASSWORD": "the $(old) one"}
     with started.start_pod_server(dash, tmp_path, WITH_PASSWORDS, environ) as instance:
         for password in ("the $(old) one", PASSWORDS["REDISCLI_AUTH"]):
@@ -297,7 +297,7 @@ def test_passwords_are_not_readable_by_others(auth_server):
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES[-2:], scope="module")
 @pytest.mark.parametrize("variable", PASSWORDS)
 @pytest.mark.parametrize("value", ["", None])
-def test_an_empty_password_is_refused(variable, value, shell, tmp_path):
+def test_empty_password_is_rejected(variable, value, shell, tmp_path):
     environ = {name: text for name, text in PASSWORDS.items() if name != variable}
     if value is not None:
         environ[variable] = value

@@ -190,6 +190,6 @@ def test_pod_gets_the_local_time_zone_with_dst():
         ({"terminated": {"reason": "Error", "exitCode": 1}}, "server: Error"),
     ],
 )
-def test_a_pod_that_cannot_start_is_not_waited_for(state, why):
+def test_pod_that_cannot_start_is_not_waited_for(state, why):
     status = {"phase": "Pending", "initContainerStatuses": [{"name": "server", "state": state}]}
     assert get_startup_failure({"status": status}) == why

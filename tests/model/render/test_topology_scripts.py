@@ -38,7 +38,7 @@ def shell(request, tmp_path):
     return shells.shell(request.param, str(binaries.find_embedded()), tmp_path / "image")
 
 
-def test_a_single_server_takes_a_volume_that_was_handed_over(shell, tmp_path):
+def test_single_server_accepts_volume_after_handover(shell, tmp_path):
     data = write_volume(tmp_path / "data")
     assert not get_error_code(run(shell, data))
     assert read_files(data) == start_corpus.make_files()

@@ -55,6 +55,6 @@ def test_multiline_text_keeps_its_lines():
     assert yamltext.dump_document({"long": "word " * 100}).count("\n") == 1
 
 
-def test_a_stream_is_read_as_its_documents():
+def test_parses_multi_document_yaml():
     values = [{"a": "1"}, {"b": "2"}]
     assert list(yaml.safe_load_all(yamltext.dump_documents(values))) == values

@@ -36,7 +36,7 @@ def test_shows_environment_with_the_origin_of_each_value(spec):
 
 
 @pytest.mark.slow
-def test_json_is_itself_a_spec(spec):
+def test_json_output_is_valid_config(spec):
     as_json = sturdis("spec", "show", "--spec", str(spec), "--json").stdout
     copy_path = spec.with_name("again.yaml")
     copy_path.write_text(as_json)
@@ -112,7 +112,7 @@ def test_reports_missing_spec_named_by_the_variable():
     assert json.loads(result.stdout)["error"]["code"] == "spec.unreadable"
 
 
-def test_the_default_spec_may_end_in_yml():
+def test_default_spec_may_end_in_yml():
     Path("sturdis.yml").write_text("storage: {class: fast}\n")
     assert json.loads(show_spec().stdout)["storage"]["class"] == "fast"
     assert load.load_spec().storage.storage_class == "fast"

@@ -43,7 +43,7 @@ def read(kind, tmp_path: Path):
     return read_with
 
 
-def test_version_1_means_the_same_as_none(read):
+def test_format_version_defaults_to_1(read):
     assert read("format: 1\n") == read()
 
 
@@ -55,7 +55,7 @@ def test_version_1_means_the_same_as_none(read):
         "format: 12  # has aliases\none: &one 1\ntwo: *one\n",
     ],
 )
-def test_a_newer_version_is_refused_as_newer(head, read):
+def test_newer_version_is_rejected_as_newer(head, read):
     with pytest.raises(FormatError, match=r"x\.yaml was written by a newer"):
         read(head)
 
@@ -68,7 +68,7 @@ def test_rejects_invalid_version_with_line_number(version, read):
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-8"])
-def test_a_byte_order_mark_names_the_encoding(encoding, read):
+def test_detects_encoding_from_byte_order_mark(encoding, read):
     assert read("\ufeff", encoding) == read()
 
 
@@ -85,7 +85,7 @@ def test_reports_paste_artifacts_with_line_number(head, why, read):
     assert exc_info.value.why.startswith(why)
 
 
-def test_a_quoted_number_gets_a_hint():
+def test_quoted_number_gets_a_hint():
     with pytest.raises(SpecError) as exc_info:
         specfile.parse("monitoring: {exporter: {port: '9121'}}", source="x.yaml")
     assert exc_info.value.why.endswith("remove the quotes")
@@ -99,7 +99,7 @@ def test_editors_accept_the_version_and_durations():
 @pytest.mark.parametrize(
     ("keep", "passed_on"), [("30d", "30d"), ("2w", "14d"), ("2 days", "2d"), ("36h", "129600s")]
 )
-def test_the_spec_takes_durations(keep, passed_on):
+def test_spec_takes_durations(keep, passed_on):
     spec = specfile.parse(f"archive: {{keep: {keep}, maxLoss: 1m30s}}", source="x.yaml")
     assert specs.format_backup_retention(spec) == passed_on
     assert specs.max_loss_seconds(spec) == 90

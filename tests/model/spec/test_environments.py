@@ -201,7 +201,7 @@ environments:
         ),
     ],
 )
-def test_a_problem_of_an_environment_names_it_and_its_line(text, expected):
+def test_environment_error_includes_name_and_line_number(text, expected):
     assert get_validation_errors(text) == expected
 
 

@@ -9,7 +9,7 @@ from tests.support.running import error_code, sturdis
     "config",
     ["archive: {keySecret: %s}", "access: {tlsSecret: %s}", "access: {passwordSecret: %s}"],
 )
-def test_hides_the_value(tmp_path, config):
+def test_hides_pasted_secret_in_error(tmp_path, config):
     (tmp_path / "sturdis.yaml").write_text(config % ("AGE-SECRET-KEY-1" + "QZ" * 29))
     result = sturdis("spec", "show", cwd=tmp_path)
     assert error_code(result) == "spec.invalid"

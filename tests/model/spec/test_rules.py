@@ -201,7 +201,7 @@ def test_accepts_pinned_image(image):
     assert specs.engine_image(spec) == image
 
 
-def test_the_image_follows_the_kind_of_engine():
+def test_image_follows_the_kind_of_engine():
     assert specs.engine_image(Spec()) == "redis:8.2.10"
     valkey = file.parse("engine: {kind: valkey}", source="x.yaml")
     assert specs.engine_image(valkey) == "valkey/valkey:9.1.2"

@@ -45,7 +45,7 @@ def test_typo_does_not_invalidate_other_lines(wrong, position, deleted, inserted
 @pytest.mark.parametrize(
     "wrong", ["  - a:workers=ondemand", "  - a:maxwait=1m", "  - *:failures=none", "memroy: 1Gi"]
 )
-def test_watch_applies_the_valid_lines_and_sends_the_mistake(wrong, home):
+def test_watch_uses_valid_config_lines_and_alerts_on_invalid_ones(wrong, home):
     (home / "sturdis.yaml").write_text(f"expect:\n  - mails:workers=none\n{wrong}\n")
     with start_server(home / "data") as server:
         server.call_all([*build_waiting_queue("mails", 3), *build_waiting_queue("reports", 3)])

@@ -117,7 +117,7 @@ def read(values: object) -> bool:
 @pytest.mark.slow
 @given(SPECS)
 @settings(deadline=None)
-def test_the_schema_and_the_reader_agree(values):
+def test_schema_and_the_reader_agree(values):
     assert jsonschema_rs.validator_for(specschema.build_schema()).is_valid(values) == read(values)
 
 

@@ -113,7 +113,7 @@ def test_rejects_invalid_values_with_an_explanation(text, expected):
 
 @pytest.mark.slow
 @given(st.text(alphabet=st.sampled_from("abnmeory:{}[]&*!|>-?,#'\"% \n\t019.~<=é"), max_size=60))
-def test_any_text_gives_a_spec_or_problems_with_lines(text):
+def test_any_input_parses_or_reports_errors_with_line_numbers(text):
     try:
         spec = file.parse(text, source="x.yaml")
     except SpecError as refusal:

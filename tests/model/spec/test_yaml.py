@@ -130,7 +130,7 @@ def test_rejects_deep_nesting_at_the_limit(opening):
     assert get_validation_errors(opening * 10_000) == "line 1: invalid YAML: nested too deeply"
 
 
-def test_an_alias_bomb_is_refused_before_it_is_expanded():
+def test_alias_bomb_is_rejected_before_it_is_expanded():
     levels = [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 30)]
     assert get_validation_errors("\n".join(["a0: &a0 [lol]", *levels])) == (
         "line 2: YAML aliases are not supported; repeat the value instead"
@@ -191,7 +191,7 @@ TAGGED = st.builds(
 @pytest.mark.slow
 @given(st.one_of(YAML_TEXT, LINES, TAGGED))
 @settings(deadline=None)
-def test_any_text_gives_a_spec_or_problems_with_lines(text):
+def test_any_input_parses_or_reports_errors_with_line_numbers(text):
     try:
         file = specfile.read(text, source="x.yaml")
     except SpecError as refusal:

@@ -219,7 +219,7 @@ def test_command_count_follows_changes_and_matches_the_estimate(backup_env):
     )
 
 
-def test_a_change_without_an_event_waits_for_the_next_full_export(backup_env):
+def test_change_without_an_event_waits_for_the_next_full_export(backup_env):
     def export_job_data():
         return read_export(backup_env.store, backup_env.export())[0, "mails", None, "1", None][
             "fields"

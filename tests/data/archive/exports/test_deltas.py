@@ -81,7 +81,7 @@ def test_rejects_invalid_deltas(delta):
 
 
 @pytest.mark.parametrize(("is_shuffled", "bytes_per_job"), [(False, 0.1), (True, 15)])
-def test_a_new_list_position_costs_a_few_bytes(writer, is_shuffled, bytes_per_job):
+def test_new_list_position_costs_a_few_bytes(writer, is_shuffled, bytes_per_job):
     queue = GeneratedQueue(random.Random(1), jobs=3000)
     writer.write(START_MS, queue.export())
     del queue.jobs[:7]
@@ -144,7 +144,7 @@ def test_damaged_delta_invalidates_dependents_and_starts_new_chain(writer, queue
         assert not any(export.problems for export in inventory.list_exports(store, verify=verify))
 
 
-def test_an_altered_local_file_is_not_used(writer, queue):
+def test_altered_local_file_is_not_used(writer, queue):
     write_exports(writer, queue, 2)
     with writer.path.open("r+b") as file:
         file.write(b"altered")
@@ -159,7 +159,7 @@ def test_verify_downloads_each_delta_once(writer, queue):
 
 
 @pytest.mark.parametrize("starts_encrypted", [False, True])
-def test_a_new_key_alone_reads_later_exports(tmp_path, queue, starts_encrypted):
+def test_new_key_alone_reads_later_exports(tmp_path, queue, starts_encrypted):
     address = str(tmp_path / "store")
     old_keys = [str(Key(tmp_path / "old").path)] if starts_encrypted else []
     new_keys = [str(Key(tmp_path / "new").path)]

@@ -130,7 +130,7 @@ def test_signal_interrupts_wait_for_unresponsive_bucket(backup_env):
 
 
 @pytest.mark.slow
-def test_the_advice_resumes_a_queue_of_another_database(backup_env):
+def test_advice_resumes_a_queue_of_another_database(backup_env):
     seed_jobs(backup_env.server, "mails", 2)
     backup_env.server.call("SWAPDB", 0, 3)
     backup_env.export()
@@ -252,7 +252,7 @@ def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(backup_env, whi
     )
 
 
-def test_comparison_export_restores_no_settings_and_may_be_damaged(backup_env):
+def test_export_used_for_comparison_is_not_restored_and_may_be_damaged(backup_env):
     seed_jobs(backup_env.server, "mails", 2)
     backup_env.server.call("HSET", "bull:mails:meta", "concurrency", 1)
     before = backup_env.export()
@@ -361,7 +361,7 @@ def test_readded_deduplicated_job_is_not_duplicated(backup_env):
 
 @pytest.mark.slow
 @node
-def test_a_trimmed_stream_leaves_the_earlier_jobs_unknown(backup_env):
+def test_outcomes_are_unknown_before_trimmed_events(backup_env):
     with application(backup_env) as app:
         app(build_add_script(6))
         backup_env.export()
@@ -374,7 +374,7 @@ def test_a_trimmed_stream_leaves_the_earlier_jobs_unknown(backup_env):
 
 @pytest.mark.slow
 @node
-def test_a_parent_gets_the_result_of_a_child_that_ran_since(backup_env):
+def test_parent_gets_the_result_of_a_child_that_ran_since(backup_env):
     child = "{ name: 'child', queueName: 'mails', opts: { removeOnComplete: true } }"
     with application(backup_env) as app:
         app("await queue('mails').getJobCounts();")
@@ -393,7 +393,7 @@ def test_a_parent_gets_the_result_of_a_child_that_ran_since(backup_env):
 
 
 @pytest.mark.slow
-def test_only_the_jobs_of_an_open_loss_outlive_retention(backup_env):
+def test_pruning_keeps_only_jobs_of_unresolved_losses(backup_env):
     seed_jobs(backup_env.server, "mails", 20)
     backup_env.export()
     good = backup_env.export()
@@ -425,7 +425,7 @@ def test_only_the_jobs_of_an_open_loss_outlive_retention(backup_env):
     assert len(backup_env.times()) == 1
 
 
-def test_nothing_is_pruned_without_a_retention_and_an_outage_is_survived(backup_env):
+def test_keeps_everything_without_retention_and_survives_outage(backup_env):
     seed_jobs(backup_env.server, "mails", 1)
     with run_exporter(backup_env, maintenance=MaintenancePolicy(every=0.001)) as (
         exporter,
@@ -462,7 +462,7 @@ def test_damage_fails_the_checks_and_stops_pruning(backup_env):
     assert len(backup_env.times()) == 2
 
 
-def test_an_export_is_taken_again_if_a_queue_is_deleted_meanwhile(backup_env):
+def test_export_is_taken_again_if_a_queue_is_deleted_meanwhile(backup_env):
     seed_jobs(backup_env.server, "mails", 3)
     steps = []
 
@@ -498,7 +498,7 @@ def test_short_lived_queues_do_not_prevent_an_export(backup_env):
 
 
 @pytest.mark.slow
-def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
+def test_cluster_is_exported_whole_or_not_at_all(tmp_path):
     names = [f"{{{letter}}}" for letter in "abcd"]
     with running_cluster(tmp_path, binaries.find_embedded()) as servers:
         backup_env = ExportBackupEnv(servers[0], tmp_path / "store")

@@ -49,7 +49,7 @@ def tracker():
     return tracker
 
 
-def test_postpones_exactly_if_no_job_is_left(tracker):
+def test_postpones_export_only_if_queue_has_no_unfinished_jobs(tracker):
     rng = random.Random(1)
     states = {}
     for number in range(1000):

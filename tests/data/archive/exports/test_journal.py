@@ -108,7 +108,7 @@ def test_restores_new_jobs_but_not_finished_ones(server, backup_env, app, accide
 
 
 @pytest.mark.slow
-def test_a_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
+def test_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
     with start_server(tmp_path / "live", "--appendonly", "no") as first:
         backup_env = JournalBackup(first.port, tmp_path / "store")
         port = first.port
@@ -175,7 +175,7 @@ def test_bull_queue_keeps_its_format_after_a_flush(server, backup_env, app):
 
 
 @pytest.mark.slow
-def test_the_jobs_are_offered_to_a_replacement_server(server, backup_env, app, tmp_path):
+def test_offers_restore_into_replacement_server(server, backup_env, app, tmp_path):
     app(add(3, LATER))
     with backup_env.running():
         pass
@@ -401,7 +401,7 @@ def test_journal_catches_up_after_a_store_outage(server, backup_env, app):
 
 
 @pytest.mark.slow
-def test_a_user_without_xread_still_gets_exports(server, backup_env, app):
+def test_user_without_xread_still_gets_exports(server, backup_env, app):
     app(add(2, LATER))
     server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-xread")
     backup_env.url = backup_env.url.replace("//", "//r:pw@")
@@ -438,7 +438,7 @@ def run_until_stored(*args):
 
 
 @pytest.mark.slow
-def test_a_server_without_replication_gets_exports_only_in_a_new_store(
+def test_server_without_replication_gets_exports_only_in_a_new_store(
     server, backup_env, app, tmp_path
 ):
     app(add(1))
@@ -471,7 +471,7 @@ def test_a_server_without_replication_gets_exports_only_in_a_new_store(
 
 
 @pytest.mark.slow
-def test_the_journal_follows_a_failover_of_sentinel(tmp_path):
+def test_journal_follows_a_failover_of_sentinel(tmp_path):
     fast = ("--repl-diskless-sync-delay", "0")
     with ExitStack() as stack:
         old = stack.enter_context(start_server(tmp_path / "old", *fast))

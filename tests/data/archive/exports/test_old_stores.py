@@ -41,7 +41,7 @@ def restore_as_old(backup_env, *options):
 
 
 @pytest.mark.slow
-def test_an_old_drain_is_found(backup_env):
+def test_finds_drain_in_legacy_backup(backup_env):
     backup_env.app(build_add_script("mails", 3, LATER))
     record = backup_env.export()
     backup_env.app(DRAIN)
@@ -51,7 +51,7 @@ def test_an_old_drain_is_found(backup_env):
 
 
 @pytest.mark.slow
-def test_a_drain_is_found_although_the_events_are_trimmed(backup_env):
+def test_drain_is_found_although_the_events_are_trimmed(backup_env):
     backup_env.app(build_add_script("mails", 12, LATER))
     before = backup_env.export()
     backup_env.app(DRAIN + build_add_script("mails", 20) + build_finish_script("mails", 19))
@@ -66,7 +66,7 @@ def test_a_drain_is_found_although_the_events_are_trimmed(backup_env):
 
 
 @pytest.mark.slow
-def test_a_rollback_is_found_although_more_jobs_were_added(backup_env):
+def test_rollback_is_found_although_more_jobs_were_added(backup_env):
     backup_env.app(build_add_script("mails", 4, LATER))
     saved = backup_env.save()
     backup_env.app(build_add_script("mails", 3, LATER))

@@ -65,7 +65,7 @@ def assert_refused(env, checkpoint=lambda: None):
 
 
 @pytest.mark.parametrize("lost", [0, 2])
-def test_a_promoted_replica_continues_the_backup_and_missing_jobs_are_a_loss(old, new, lost):
+def test_promoted_replica_continues_the_backup_and_missing_jobs_are_a_loss(old, new, lost):
     replicate(old, new)
     new.server.call("REPLICAOF", "NO", "ONE")
     seed_jobs(old.server, "mails", lost)
@@ -79,7 +79,7 @@ def test_a_promoted_replica_continues_the_backup_and_missing_jobs_are_a_loss(old
 
 
 @pytest.mark.slow
-def test_a_replica_may_be_newer_than_the_scheduled_export(old, new):
+def test_replica_may_be_newer_than_the_scheduled_export(old, new):
     with backing_up(old):
         assert_refused(new)
         replicate(old, new)  # the first replica makes the master change its ID
@@ -90,7 +90,7 @@ def test_a_replica_may_be_newer_than_the_scheduled_export(old, new):
 
 
 @pytest.mark.slow
-def test_a_clone_cannot_take_over_a_running_backup(old, new):
+def test_clone_cannot_take_over_a_running_backup(old, new):
     replicate(old, new)
     new.server.call("REPLICAOF", "NO", "ONE")
     with backing_up(old) as record:
@@ -98,7 +98,7 @@ def test_a_clone_cannot_take_over_a_running_backup(old, new):
         assert inventory.check_status(old.store).newest.sources == record.sources
 
 
-def test_a_backup_that_was_not_stopped_is_handed_over_once_it_is_overdue(old, new):
+def test_backup_that_was_not_stopped_is_handed_over_once_it_is_overdue(old, new):
     replicate(old, new)
     new.server.call("REPLICAOF", "NO", "ONE")
     record = old.export()

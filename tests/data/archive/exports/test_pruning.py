@@ -182,7 +182,7 @@ def test_retained_exports_survive_overlapping_writers_and_pruners(tmp_path, seed
 
 
 @pytest.mark.parametrize("steps", range(1, 6))
-def test_no_delta_builds_on_a_chain_that_a_pruner_is_about_to_remove(tmp_path, steps):
+def test_new_delta_never_depends_on_export_being_pruned(tmp_path, steps):
     contents = {}
     store = SteppingStore(contents)
     storage.write_marker(store)

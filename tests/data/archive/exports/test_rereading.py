@@ -317,7 +317,7 @@ def test_saves_new_jobs_after_the_clock_was_set_back(server, app, tmp_path):
     assert loss.jobs == 3
 
 
-def test_more_queues_take_no_more_round_trips(server, app):
+def test_round_trips_do_not_grow_with_queue_count(server, app):
     def round_trips(numbers):
         names = [Queue("bull", f"q{number}") for number in numbers]
         for queue in names:
@@ -394,7 +394,7 @@ def test_offers_to_restore_job_that_ran_without_its_data(
 
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("app", ["bull"], indirect=True)
-def test_an_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tmp_path):
+def test_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tmp_path):
     app("for (let n = 0; n < 200; n++) await add('mails', { delay: n % 2 && 3600000 });")
     target = at_address(f"redis://{LOOPBACK}:{server.port}")
     store = open_store(str(tmp_path / "s"))
@@ -428,7 +428,7 @@ def test_bull_backup_warns_without_psubscribe_permission(server, app, tmp_path):
 
 @pytest.mark.parametrize(("kept", "gap"), [(10_000, ""), (1, "trimmed")])
 @pytest.mark.tier(REDIS_6.tier)
-def test_a_new_stream_has_no_gap_where_the_server_does_not_count_entries(tmp_path, kept, gap):
+def test_new_stream_has_no_gap_where_the_server_does_not_count_entries(tmp_path, kept, gap):
     queue = Queue("bull", "mails")
     with start_server(tmp_path / "old", server=REDIS_6.server) as server:
         server.call("HSET", queue.key("meta"), "opts.maxLenEvents", kept)

@@ -47,7 +47,7 @@ def test_repeating_an_old_restore_does_not_hide_a_second_flush(restored):
     assert server.call("ZCARD", "bull:mails:failed") == 1
 
 
-def test_a_flush_of_another_database_does_not_turn_a_drain_into_a_flush(restored):
+def test_flush_of_another_database_does_not_turn_a_drain_into_a_flush(restored):
     server, backup, _first_flush = restored
     server.call_all([("SELECT", 1), ("FLUSHDB",)])
     assert backup.losses() == []

@@ -94,7 +94,7 @@ def test_stores_deltas_in_s3(env, tmp_path):
         assert bucket.restore()["jobs"] == 52
 
 
-def test_a_restore_test_reads_the_store_and_ends_a_damaged_chain(env):
+def test_restore_test_reads_the_store_and_ends_a_damaged_chain(env):
     add_large_jobs(env.server, random.Random(1))
     (name,) = env.export().data_names
     env.store.upload(name, [b"".join(env.store.read(name))[:-4], bytes(4)])
@@ -102,7 +102,7 @@ def test_a_restore_test_reads_the_store_and_ends_a_damaged_chain(env):
     assert not restore_testing.run_restore_test(env.store, env.export()).differences
 
 
-def test_a_restore_falls_back_to_the_export_before_a_damaged_delta(env):
+def test_restore_falls_back_to_the_export_before_a_damaged_delta(env):
     add_large_jobs(env.server, random.Random(1))
     for _ in range(8):
         env.export()
@@ -111,7 +111,7 @@ def test_a_restore_falls_back_to_the_export_before_a_damaged_delta(env):
     assert env.restore()["jobs"] == 40
 
 
-def test_a_missing_marker_is_written_again_with_the_delta_format(env):
+def test_missing_marker_is_written_again_with_the_delta_format(env):
     add_large_jobs(env.server, random.Random(1))
     env.export()
     env.export()
@@ -142,7 +142,7 @@ def test_open_loss_is_downloaded_once_and_its_end_is_detected(env, ending):
     assert not env.export().losses
 
 
-def test_a_restore_reads_each_segment_once_and_few_later_deletions(env, tmp_path):
+def test_restore_reads_each_segment_once_and_few_later_deletions(env, tmp_path):
     seed_jobs(env.server, "mails", 5)
     lost_ms = env.export().time_ms
     env.server.call("FLUSHALL")
@@ -163,7 +163,7 @@ def test_a_restore_reads_each_segment_once_and_few_later_deletions(env, tmp_path
     assert sum(".gone" in name for name in env.store.names) == 121
 
 
-def test_an_export_may_take_three_times_as_long_as_the_first(env):
+def test_export_deadline_is_three_times_first_duration(env):
     for journal_ms in (0, 1000):
         first = replace(
             env.export(), took_ms=20_000, every_ms=600_000, size=200 << 20, journal_ms=journal_ms

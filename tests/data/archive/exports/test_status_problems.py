@@ -179,7 +179,7 @@ def test_reports_jobs_that_a_key_prefix_keeps_out_of_the_backup(server, backup):
         wait_until(lambda: "keyPrefix" in str(backup.status().faults), "the status names the cause")
 
 
-def test_a_backup_from_the_future_is_not_reported_as_recent(backup):
+def test_backup_from_the_future_is_not_reported_as_recent(backup):
     record = export(backup)
     future = replace(record, time_ms=record.time_ms + 3_600_000)
     storage.write_record(backup.store, future)

@@ -53,7 +53,7 @@ def test_outcome_is_unknown_only_for_gap_after_last_event(job, gaps, expected):
         ({"hides_removals": True, "outnumber_events": True}, "drain"),
     ],
 )
-def test_jobs_that_left_without_an_event_are_explained(signs, kind):
+def test_classifies_jobs_removed_without_event(signs, kind):
     usual = {"jobs": 4, "has_older_survivor": False, "hides_removals": False}
     assert classify_silent_loss(SilentLossEvidence(**usual | signs)) == kind
 

@@ -62,7 +62,7 @@ def test_only_a_job_that_the_backup_may_have_missed_may_be_lost():
     assert evaluate(make_add_events(RECENT), loss="none") == (["never ran"], [])
 
 
-def test_a_finished_job_runs_again_only_if_the_backup_may_have_missed_its_run():
+def test_finished_job_runs_again_only_if_the_backup_may_have_missed_its_run():
     recent = make_add_events(EARLY) + make_run_events(RECENT) + make_run_events(LATE)
     assert evaluate(recent) == ([], [ledger.RECENT_REPEATED])
     assert evaluate(recent, loss="flushall") == (["ran twice"], [])
@@ -77,13 +77,13 @@ def test_a_finished_job_runs_again_only_if_the_backup_may_have_missed_its_run():
     )
 
 
-def test_a_rollback_excuses_only_the_jobs_in_its_snapshot():
+def test_after_rollback_only_jobs_in_snapshot_may_run_twice():
     events = make_add_events(EARLY) + make_run_events(EARLY + 500) + make_run_events(BETWEEN)
     assert evaluate(events, snapshot=(EARLY + 1, EARLY + 2)) == ([], [ledger.ROLLED_BACK])
     assert evaluate(events, snapshot=(EARLY - 2, EARLY - 1)) == (["ran twice"], [])
 
 
-def test_an_active_job_comes_back_as_failed_unless_the_restore_is_automatic():
+def test_active_job_comes_back_as_failed_unless_the_restore_is_automatic():
     active = make_add_events(EARLY) + make_run_events(EARLY, BETWEEN, is_confirmed=False)
     failed = make_remaining_jobs("failed")
     assert evaluate(active, remaining=failed) == ([], [ledger.ACTIVE_FAILED])
@@ -95,7 +95,7 @@ def test_an_active_job_comes_back_as_failed_unless_the_restore_is_automatic():
     assert evaluate(active + make_run_events(LATE), retried=["a"]) == ([], [ledger.ACTIVE_REPEATED])
 
 
-def test_a_parent_must_run_with_all_results_unless_the_loss_released_it():
+def test_parent_must_run_with_all_results_unless_the_loss_released_it():
     fault = (["parent ran without all results"], [])
     early = make_add_events(EARLY) + make_run_events(BETWEEN, missing=["child"])
     assert evaluate(early, loss="drain") == ([], [ledger.RELEASED_PARENT])
@@ -118,7 +118,7 @@ def make_parent_events(fetched, finished, added=EARLY):
 
 
 @pytest.mark.parametrize("loss", ["flushall", "unseen-flush", "restart", "rollback", "obliterate"])
-def test_a_parent_may_miss_results_if_it_was_active_during_the_loss(loss):
+def test_parent_may_miss_results_if_it_was_active_during_the_loss(loss):
     events = make_parent_events(LOSS - 1, LOSS + 1)
     assert evaluate(events, loss=loss) == ([], [ledger.ACTIVE_PARENT])
 
@@ -134,25 +134,25 @@ def test_a_parent_may_miss_results_if_it_was_active_during_the_loss(loss):
         pytest.param(RECENT, BETWEEN, {"auto": True}, id="not repeated automatically"),
     ],
 )
-def test_other_parents_must_not_miss_results(fetched, finished, changes):
+def test_missing_child_results_fail_for_unaffected_parents(fetched, finished, changes):
     events = make_parent_events(fetched, finished)
     assert evaluate(events, **changes) == (["parent ran without all results"], [])
 
 
-def test_an_automatic_restore_cannot_repeat_a_parent_that_the_backup_missed():
+def test_automatic_restore_cannot_repeat_a_parent_that_the_backup_missed():
     events = make_parent_events(RECENT, BETWEEN, added=RECENT)
     assert evaluate(events, auto=True, restore_began=0) == ([], [ledger.ACTIVE_PARENT])
 
 
 @pytest.mark.parametrize("auto", [False, True])
-def test_an_interrupted_parent_must_have_its_results_when_it_runs_again(auto):
+def test_rerun_parent_must_have_its_child_results(auto):
     events = make_parent_events(RECENT, BETWEEN, added=RECENT)
     assert evaluate(events + make_run_events(LATE), auto=auto)[0] == []
     faults, _excused = evaluate(events + make_run_events(LATE, missing=["child"]), auto=auto)
     assert faults == ["parent ran without all results"]
 
 
-def test_a_held_job_may_be_lost_only_if_it_or_its_key_was_evicted():
+def test_held_job_may_be_lost_only_if_it_or_its_key_was_evicted():
     started, *ended = make_run_events(EARLY)
     events = [started | {"followUp": "b"}, *ended, make_add_events(EARLY)[0] | {"uid": "b"}]
     held = "bull:syncs:dn:a"
@@ -221,7 +221,7 @@ def test_only_a_manual_restore_repeats_jobs_after_a_long_unobserved_period():
     assert judge_restart(events, **long_period, restore_began=RESTORE) == excused
 
 
-def test_a_job_of_the_snapshot_runs_only_once_on_the_new_server():
+def test_job_of_the_snapshot_runs_only_once_on_the_new_server():
     events = make_add_events(EARLY) + make_run_events(BETWEEN) + make_run_events(LATE)
     rollback = {"loss": "snapshot", "snapshot": (EARLY + 1, EARLY + 2)}
     assert judge_restart(events, **rollback, library="bull") == RAN_TWICE
@@ -239,7 +239,7 @@ def test_a_job_of_the_snapshot_runs_only_once_on_the_new_server():
         (["delayed", "delayed"], ["restored as delayed and delayed"]),
     ],
 )
-def test_a_job_that_is_not_due_comes_back_automatically(states, faults):
+def test_job_that_is_not_due_comes_back_automatically(states, faults):
     events = [
         event | {"uid": "reminder-1"} for event in make_add_events(EARLY) + make_run_events(LATE)
     ]
@@ -247,6 +247,6 @@ def test_a_job_that_is_not_due_comes_back_automatically(states, faults):
     assert judge_restart(events, after_auto_restore=ALL_NEXT_JOBS + jobs) == (faults, [])
 
 
-def test_an_observed_restart_leaves_no_open_loss():
+def test_observed_restart_leaves_no_unresolved_loss():
     assert judge_restart([], may_have_run=1) == (["left open although observed"], [])
     assert judge_restart([], may_have_run=1, backup_stopped=RECENT) == ([], [])

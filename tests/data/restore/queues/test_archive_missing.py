@@ -143,7 +143,7 @@ def test_flushed_jobs_are_missing_until_restored(tmp_path, flush):
 
 
 @pytest.mark.slow
-def test_a_parent_waits_again_for_its_children(tmp_path):
+def test_parent_waits_again_for_its_children(tmp_path):
     store = open_store((tmp_path / "archive").as_uri())
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
         archiver.next(InSync)

@@ -89,7 +89,7 @@ def test_restore_of_a_queue_points_to_its_loss_in_another_database(tmp_path, sta
 
 @pytest.mark.slow
 @pytest.mark.parametrize("database", ["/3", ""])
-def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack):
+def test_single_database_export_restores_only_that_database(database, tmp_path, stack):
     backup_env = ExportsEnv(tmp_path, stack)
     url = f"{backup_env.url}/3"
     backup_env.export = lambda previous=None: export_creation.create_export(

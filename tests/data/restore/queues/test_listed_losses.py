@@ -297,7 +297,7 @@ def test_offers_a_restart_that_the_backup_has_missed(backup_env):
 
 @pytest.mark.slow
 @embedded
-def test_pauses_only_with_named_jobs_that_may_have_run(backup_env):
+def test_pauses_queue_only_if_listed_jobs_may_have_run(backup_env):
     lose(backup_env, "orders", 3)
     backup_env.plant("newer", 2)
     with backup_env.backed_up():
@@ -320,12 +320,12 @@ def test_pauses_only_with_named_jobs_that_may_have_run(backup_env):
     ("answer", "numbers"),
     [("2", [2]), ("3, 1 3", [1, 3]), ("ALL", [1, 2, 3]), ("none", []), ("n", [])],
 )
-def test_parses_a_choice(answer, numbers):
+def test_parses_loss_selection(answer, numbers):
     assert parse_choice(answer, 3) == numbers
 
 
 @pytest.mark.pure
 @pytest.mark.parametrize("answer", ["0", "4", "-1", "1 all", "²", ",", "y"])
-def test_rejects_other_answers(answer):
+def test_rejects_invalid_loss_selection(answer):
     with pytest.raises(click.BadParameter):
         parse_choice(answer, 3)

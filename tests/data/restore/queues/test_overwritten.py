@@ -206,7 +206,7 @@ def test_restores_a_new_job_that_is_removed_in_place_of_an_older_job(
 
 
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
-def test_a_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(backup_env):
+def test_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(backup_env):
     backup_env.app(OLD_JOBS + build_add_script("mails", 1, "{}"))
     with backup_env.backed_up():
         backup_env.app(build_finish_script("mails", 1))
@@ -217,7 +217,7 @@ def test_a_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(bac
 
 
 @pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
-def test_an_active_job_is_lost_if_its_queue_is_deleted_together_with_a_backlog(backup_env):
+def test_active_job_is_lost_if_its_queue_is_deleted_together_with_a_backlog(backup_env):
     backlog = build_add_script("reports", 2, "{ delay: 36e5 }")
     backup_env.app(backlog + build_add_script("mails", 1))
     with backup_env.backed_up():
@@ -230,7 +230,7 @@ def test_an_active_job_is_lost_if_its_queue_is_deleted_together_with_a_backlog(b
 
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
 @pytest.mark.parametrize("has_data", [True, False])
-def test_a_job_whose_id_is_listed_twice_is_lost_only_if_no_run_had_its_data(backup_env, has_data):
+def test_job_whose_id_is_listed_twice_is_lost_only_if_no_run_had_its_data(backup_env, has_data):
     backup_env.plant("mails", 1)
     backup_env.server.call("DEL", "bull:mails:id")
     backup_env.app(build_add_script("mails", 1))
@@ -272,7 +272,7 @@ def test_clean_loses_a_new_job_only_if_it_was_meant_for_the_older_job(backup_env
 
 
 @pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
-def test_a_resumed_review_does_not_apply_an_earlier_removal_to_a_new_job(backup_env):
+def test_resumed_review_does_not_apply_an_earlier_removal_to_a_new_job(backup_env):
     server, store, progress = backup_env.server, backup_env.store, review.LossReview()
     backup_env.plant("mails", 3)
     server.call("HSET", "bull:mails:3", "returnvalue", 1)
@@ -299,7 +299,7 @@ def test_a_resumed_review_does_not_apply_an_earlier_removal_to_a_new_job(backup_
 
 @BULL
 @pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
-def test_a_reused_id_does_not_hide_the_deletion_of_a_bull_queue(backup_env):
+def test_reused_id_does_not_hide_the_deletion_of_a_bull_queue(backup_env):
     reset = "await queue('mails').client.del('bull:mails:id');"
     old_jobs = build_add_script("mails", 4, "{}") + build_finish_script("mails", 1)
     backup_env.app(old_jobs + reset + build_add_script("mails", 1), "bull")

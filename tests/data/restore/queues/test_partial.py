@@ -126,7 +126,7 @@ def test_every_job_runs_once_after_an_eviction(backup_env, seed):
     ("queue", "pattern"),
     [("parts", "part-?-?"), ("reports", "report-?"), ("reports", "report-?:dependencies")],
 )
-def test_an_export_finds_the_evicted_jobs_of_an_idle_queue(backup_env, queue, pattern, seed):
+def test_export_finds_the_evicted_jobs_of_an_idle_queue(backup_env, queue, pattern, seed):
     run_app(backup_env, "add")
     keys = sorted(backup_env.server.call("KEYS", f"bull:{queue}:{pattern}"))
     rng = random.Random(seed)  # noqa: S311  a seed
@@ -174,7 +174,7 @@ def test_status_fails_while_a_restored_parent_can_never_run(backup_env):
 @pytest.mark.parametrize(
     ("options", "expected"), [((), ["held"]), (("--rerun-active",), ["first", "held"])]
 )
-def test_a_job_that_was_held_back_is_restored(backup_env, options, expected):
+def test_job_that_was_held_back_is_restored(backup_env, options, expected):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(build_node_command(backup_env, "hold"), **pipes) as holding:
         holding.stdout.readline()
@@ -189,7 +189,7 @@ def test_a_job_that_was_held_back_is_restored(backup_env, options, expected):
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_a_held_job_does_not_overwrite_the_new_job_with_its_id(backup_env):
+def test_held_job_does_not_overwrite_the_new_job_with_its_id(backup_env):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with backup_env.backed_up():
         with subprocess.Popen(build_node_command(backup_env, "hold"), **pipes) as holding:
@@ -222,7 +222,7 @@ def test_held_job_requires_active_job_with_stored_successor():
 
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(50))
-def test_joining_evictions_keeps_every_loss_once(seed):
+def test_merging_evictions_keeps_each_loss_once(seed):
     rng = random.Random(seed)  # noqa: S311  a seed
     times = sorted(rng.sample(range(10 * evictions.MAX_PAUSE_MS), 12))
     losses = [

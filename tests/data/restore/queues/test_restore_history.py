@@ -191,7 +191,7 @@ def test_job_that_is_cancelled_after_losing_its_list_counts_as_removed(include_r
 
 
 @pytest.mark.parametrize(("timestamp", "restored"), [(4, ["lost"]), (6, [])])
-def test_only_a_newer_job_deduplicates_a_lost_one(timestamp, restored):
+def test_lost_job_is_deduplicated_only_by_newer_job(timestamp, restored):
     app = Application(1)
     app.put(("lost", 5))
     app.emit(("HSET", make_key("lost"), "deid", "d"))
@@ -215,7 +215,7 @@ def test_next_job_is_lost_in_a_gap_unless_its_scheduler_has_advanced(has_advance
     assert history.has_losses is not has_advanced
 
 
-def test_unit_offsets_are_valid_restore_points():
+def test_transaction_offsets_are_valid_restore_points():
     value = b"*1\r\n$4\r\nEXEC\r\n" * 2_000
     select = encode_command(("SELECT", 3))
     stream = [("PING",), ("SET", "a", value), ("MULTI",), ("SELECT", 1), ("DEL", "a"), ("EXEC",)]

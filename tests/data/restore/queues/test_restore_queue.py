@@ -261,7 +261,7 @@ def test_deletion_that_the_backup_may_have_missed_is_unknown(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_parent_in_another_queue_waits_for_its_children_again(backup_env):
+def test_parent_in_another_queue_waits_for_its_children_again(backup_env):
     backup_env.app("await add('mails'); await addFlow('reports', 'mails')")
     before = backup_env.content("reports"), backup_env.content()
     backup_env.app("await queue('mails').drain()")
@@ -345,7 +345,7 @@ def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_queue_is_found_in_its_database_under_its_prefix(backup_env):
+def test_queue_is_found_in_its_database_under_its_prefix(backup_env):
     options = "{ connection: { ...connection, db }, prefix: '{app}' }"
     backup_env.app(
         f"for (const db of [1, 2]) {{ const one = new library.Queue('mails', {options});"

@@ -99,7 +99,7 @@ def test_restored_jobs_that_are_drained_before_the_next_export_are_lost_again(tm
     assert env.losses() == [({"q": 20}, False)]
 
 
-def test_a_loss_is_restored_after_a_full_restore_of_it_was_undone(tmp_path, stack):
+def test_loss_is_restored_after_a_full_restore_of_it_was_undone(tmp_path, stack):
     env = StreamEnv(tmp_path, stack)
 
     def replace_data(point):

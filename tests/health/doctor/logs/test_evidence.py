@@ -87,7 +87,7 @@ def test_error_is_resolved_if_log_shows_recovery(case):
 
 
 @pytest.mark.parametrize("case", NOT_OVER)
-def test_error_stays_current_without_evidence(case):
+def test_error_stays_active_without_evidence_of_recovery(case):
     (finding,) = get_findings(*NOT_OVER[case])
     assert finding.is_active_problem
 

@@ -77,7 +77,7 @@ def test_reads_mixed_encodings(encoding):
     assert "3,000 times" in diagnose_log("up\n".encode(encoding) + LOG).found[0].seen
 
 
-def test_binary_data_never_passes():
+def test_binary_log_is_never_reported_as_healthy():
     for content in (shake_128().digest(5000), bytes(99), b"up\n" * 9999 + gzip.compress(LOG)):
         assert diagnose_log(content).exit_status == 3
         assert "no problems" not in render_output(diagnose_log(content)).lower()
@@ -126,7 +126,7 @@ EXPORTS = {
 
 @pytest.mark.parametrize("step", [1, -1], ids=["oldest first", "newest first"])
 @pytest.mark.parametrize("form", EXPORTS)
-def test_exports_give_the_same_result_in_either_order(form, step):
+def test_log_exports_give_same_result_in_either_order(form, step):
     result = diagnose_log(EXPORTS[form](ENTRIES[::step]).encode())
     assert {finding.id: finding.since for finding in result.found} == {
         "logs.reset": START,
@@ -146,7 +146,7 @@ def test_positions_refer_to_the_original_file():
     )
 
 
-def test_truncated_export_is_undetermined():
+def test_truncated_log_export_gives_unknown_result():
     assert diagnose_log(b'[{"message": "up"}, {"mess').unseen[0].ids == ("logs.export",)
 
 

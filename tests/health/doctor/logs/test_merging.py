@@ -56,7 +56,7 @@ def test_merging_depends_on_codes_and_not_on_wording():
 @pytest.mark.parametrize(
     "name", [name for name in MESSAGES if KINDS[name].follows or KINDS[name].follows_findings]
 )
-def test_an_error_that_the_server_explains_is_not_a_second_problem(name):
+def test_error_that_the_server_explains_is_not_a_second_problem(name):
     kind = KINDS[name]
     equivalents = [
         other for earlier in kinds.expand_kind_ids(kind.follows) for other in KINDS[earlier].same_as
@@ -76,7 +76,7 @@ def test_an_error_that_the_server_explains_is_not_a_second_problem(name):
         assert diagnose_kind(name, replace(cause, now=False)) == alone
 
 
-def test_an_old_error_is_not_attributed_to_the_current_state():
+def test_old_error_is_not_attributed_to_the_current_state():
     scan = scan_log([b"2020-01-01T00:00:00Z " + build_log_entry(MESSAGES["reset"])])
     for age, cause in ((10, "clients"), (86_400, "")):
         report = findings.diagnose_logs(

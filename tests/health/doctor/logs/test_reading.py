@@ -141,7 +141,7 @@ def test_attributes_errors_at_the_target_port_to_redis():
         ("2026-03-01 12:00:0{},123", "2026-03-01 12:00:01", None),
     ],
 )
-def test_a_finding_has_its_count_and_times(form, shown, since):
+def test_finding_has_its_count_and_times(form, shown, since):
     (finding,) = diagnose_log("".join(f"{form.format(n)} {READONLY}\n" for n in (1, 2, 3))).found
     assert (
         f"3 times, first at {shown} (line 1), last at {shown.replace(':01', ':03')}" in finding.seen

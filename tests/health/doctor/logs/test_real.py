@@ -135,7 +135,7 @@ def test_explains_failed_server_starts(tmp_path):
         ).has_active_problem
 
 
-def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
+def test_server_confirms_or_rules_out_a_cause(tmp_path):
     def compare_with_server(port: int):
         log = io.BufferedReader(io.BytesIO(f"{READONLY}\n{OOM}\n".encode()))
         result = run.examine_logs([("log", log)], "log", f"redis://{LOOPBACK}:{port}")
@@ -197,7 +197,7 @@ def test_merge_table_names_existing_findings():
 
 
 @pytest.mark.slow
-def test_the_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):
+def test_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):
     piped = subprocess.run(
         ["sturdis", "doctor", "--logs", "-", "--json"],
         input=READONLY,

@@ -57,7 +57,7 @@ def test_starts_of_different_servers_are_not_a_crash_loop():
 
 
 @pytest.mark.parametrize(("uptime", "is_over"), [(20, False), (7200, True)])
-def test_loop_is_over_once_the_server_stays_up(uptime, is_over):
+def test_crash_loop_is_resolved_once_server_stays_up(uptime, is_over):
     local_time = NOW - uptime + 19_800
     lines = [make_server_line(local_time - 30 * age, START) for age in range(5, -1, -1)]
     result = diagnose_log(

@@ -89,7 +89,7 @@ def test_ignores_logged_lua_source():
         assert not scan_log([repr(script.read_text()).encode()]).certain, script
 
 
-def test_the_manual_lists_every_kind():
+def test_manual_lists_every_kind():
     documented = re.findall(r"`logs\.([a-z0-9_]+)`", (ROOT / "docs/logs.md").read_text())
     problems = {kind.id for kind in kinds.load_kinds().values() if kind.severity}
     assert set(documented) == problems
