@@ -204,8 +204,8 @@ class KeyClassifier:
 
     def _read_possible_jobs(self, keys: Sequence[tuple[Queue, bytes]]) -> dict[bytes, Reply]:
         """Read the keys that may be jobs, without increasing the server's error counters."""
-        names = []
-        unlikely_names = []  # such as locks and logs, unless a custom ID looks like one
+        names: list[bytes] = []
+        unlikely_names: list[bytes] = []  # locks and logs, or custom IDs that look like them
         for queue, suffix in keys:
             if suffix not in RESERVED_SUFFIXES:
                 is_likely = layout.classify(suffix).type in ("hash", None)
