@@ -156,7 +156,7 @@ def test_empty_read_only_new_server_is_checked_before_a_migration(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_confirmation_saves_the_role_that_a_killed_run_did_not(tmp_path):
+def test_read_only_role_is_saved_even_if_the_run_stops_after_the_switch(tmp_path):
     class FailingSwitch(ManualClientSwitch):
         def send_to(self, server):
             if server.port == new.port:
@@ -174,8 +174,5 @@ def test_confirmation_saves_the_role_that_a_killed_run_did_not(tmp_path):
             run.migrate(
                 url(old), url(new), agree=lambda _plan: True, clients_of=clients, copies=True
             )
-        assert READ_ONLY_LINE not in config.read_text()
-
-        assert migrate(old, new, "--confirm").returncode == 0
 
     assert READ_ONLY_LINE in config.read_text()

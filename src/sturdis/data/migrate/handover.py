@@ -492,6 +492,8 @@ class Handover:
             marker, failed_writes=other_state.failed_writes, unknown_writes=unsupported_writes
         )
         self._may_reopen = False  # A copy has no PROMOTE step, and a rerun would now go forward.
+        if not other_state.is_master:  # Once the marker is written, a rerun has nothing left to do.
+            other.persist_role()
         server.write_marker(replace(marker, is_left=False))
 
     def _redirect_clients(self, side: Side) -> None:
@@ -535,9 +537,6 @@ class Handover:
             target = self._servers[Side.TARGET]
             target.configure(marker.settings)
             target.persist_role()
-        source = self._servers[Side.SOURCE]
-        if not source.inspect().is_master:  # An interrupted run may not have saved this role.
-            source.persist_role()
         server.write_marker(None)
 
 
