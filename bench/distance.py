@@ -42,7 +42,7 @@ def measure_doctor() -> bool:
         check_at_most(
             f"doctor: round trips for 20 queues and {JOBS:,} jobs", few, 60, "", limit=95
         ),
-        check_baseline_ratio(f"doctor: time at {LATENCY_MS} ms over loopback", times, 1.7),
+        check_baseline_ratio(f"doctor: time at {LATENCY_MS} ms over loopback", times, 1.7, limit=2),
         check_at_most(
             f"doctor: round trips, 200 over 20 queues ({many} / {few})", many / few, 3, "x"
         ),

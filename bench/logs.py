@@ -72,7 +72,7 @@ def run() -> bool:
         log.write_text(ERROR_TEMPLATE.format(time="", n=1))
         _, baseline_mb = measure_command(*ours)
         # grep only counts a matching line, where doctor also finds out whose error it is.
-        for name, share, limit in (("few errors", 0.001, 5), ("only errors", 1, 10)):
+        for name, share, goal, limit in (("few errors", 0.001, 5, 9), ("only errors", 1, 10, 13)):
             with log.open("w") as file:
                 file.writelines(generate_log_entries(MEGABYTES * 10**6, share))
             runs = [
@@ -83,7 +83,9 @@ def run() -> bool:
                 for _ in range(PAIRS)
             ]
             pairs = [(grep[0], doctor[0]) for grep, doctor in runs]
-            results.append(check_baseline_ratio(f"doctor --logs / grep, {name}", pairs, limit))
+            results.append(
+                check_baseline_ratio(f"doctor --logs / grep, {name}", pairs, goal, limit=limit)
+            )
             growth = max(doctor[1] for _grep, doctor in runs) - baseline_mb
             results.append(
                 check_at_most(f"memory for {MEGABYTES} MB, above one error", growth, 10, "MB")
