@@ -402,6 +402,18 @@ local function enqueue(job)
   end
 end
 
+-- If only the job that held this one back was lost, the server still has this job in a `dn` key.
+-- BullMQ would add it from there again as soon as the restored job has finished.
+local function drop_held_copy(job, fields)
+  local key = base .. "dn:" .. job.deduplication
+  local held = redis.pcall("HMGET", key, "jid", "data")
+  local has_same_id = held[1] and (held[1] == job.id or held[1] == former_id(job))
+  local is_unnumbered = not held[1] and job.id:sub(-5) == "-next"
+  if (has_same_id or is_unnumbered) and held[2] == get_saved_field(fields, "data") then
+    write_later("DEL", key)
+  end
+end
+
 -- Collects the writes for a job, and returns its verdict.
 local function restore(job)
   local keys = job.keys
@@ -425,6 +437,7 @@ local function restore(job)
   if verdict == "stub" or needs_keys and has_stale_state(job) then
     clear_states(job.id)
   end
+  if job.is_new and job.deduplication ~= "" then drop_held_copy(job, keys[1]) end
   local is_released = verdict == "unplaced" and adopt(job, keys[1])
   if needs_keys then
     is_released = write_keys(job, keys)
