@@ -161,8 +161,19 @@ class Trial:
         self.await_alert()
         if self.facts.loss != "none":
             self.restore()
+            if self.facts.loss == "eviction":
+                self._restore_overwritten_jobs()
             if self.list_paused_queues():
                 self._command("queues", "resume", self.deployment.url, "--restored")
+
+    def _restore_overwritten_jobs(self):
+        """Without its ID counter, a queue keeps overwriting old jobs until the first restore."""
+        if has_alert(self._wait_until_stored(1000)):
+            deployment = self.deployment
+            result = self._command(
+                "restore", deployment.store, "--into", deployment.url, "--loss", "all", "--yes"
+            )
+            self.facts.restored_jobs += result.get("jobs", 0)
 
     def await_alert(self):
         """Let the workers act on what is left, and see whether `archive status` alerts."""
