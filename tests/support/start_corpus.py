@@ -458,6 +458,11 @@ FORMS = [
             "temp-rewriteaof-7.aof": SET,
             "temp-rewriteaof-bg-7.aof": SET,
             "temp-7.rdb": SET,
+            "temp-1795458415.7.rdb": SET,
+            "temp-dump.rdb": SET,
+            "temp-before-upgrade.rdb": SET,
+            "temp-20270103.rdb": SET,
+            "temp-7.4.2.rdb": SET,
             "appendonlydir/temp-appendonly.aof.manifest": LINE,
             "appendonlydir/temp-appendonly.aof.incr": SET,
             "temporary": SET,
@@ -465,6 +470,9 @@ FORMS = [
         make_files()
         | {
             f"{CUT}.{len(WHOLE)}": SET[:5],
+            "temp-before-upgrade.rdb": SET,
+            "temp-20270103.rdb": SET,
+            "temp-7.4.2.rdb": SET,
             "appendonlydir/temp-appendonly.aof.incr": SET,
             "temporary": SET,
         },

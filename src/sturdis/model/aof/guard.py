@@ -43,8 +43,11 @@ LEGACY_AOF_FILENAME = "appendonly.aof"
 SNAPSHOT_FILENAME = "dump.rdb"
 """Redis' default names for the manifest, the single-file AOF before 7.0, and the RDB."""
 
-_TEMP_FILE_PATTERN = re.compile(r"temp-(rewriteaof-.*\.aof|([0-9.]+|dump)\.rdb|.*\.manifest)")
-"""Matches the temporary files created by a rewrite or snapshot."""
+TEMP_FILE_PATTERN = r"temp-(rewriteaof-.*\.aof|(([0-9]{10}\.)?[0-9]{1,7}|dump)\.rdb|.*\.manifest)"
+"""Matches the temporary files of a rewrite, snapshot or repair, in Python and in `grep -E`.
+
+A snapshot is named after its process ID, which a replica prefixes with the Unix time. Any other
+`temp-*.rdb` may be a user's copy."""
 
 
 class TruncatedTail(Struct, frozen=True):
@@ -70,7 +73,7 @@ class GuardResult(Struct, frozen=True):
 
 def find_temp_files(names: Iterable[str]) -> tuple[str, ...]:
     """Return the names of temporary files, which only a running server uses."""
-    return tuple(sorted(name for name in names if _TEMP_FILE_PATTERN.fullmatch(name)))
+    return tuple(sorted(name for name in names if re.fullmatch(TEMP_FILE_PATTERN, name)))
 
 
 def read_manifest(path: str, text: bytes) -> Manifest:

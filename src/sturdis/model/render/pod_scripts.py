@@ -223,6 +223,7 @@ def _iter_start_variables(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str,
     yield "single_file", guard.LEGACY_AOF_FILENAME
     yield "snapshot", guard.SNAPSHOT_FILENAME
     yield "cut_folder", guard.TRUNCATED_TAILS_DIRNAME
+    yield "temp_files", guard.TEMP_FILE_PATTERN
     yield "max_cut", str(guard.MAX_TRUNCATE_BYTES)
     yield "annotation_bytes", str(MAX_ANNOTATION_BYTES)
     yield "head_bytes", str(servers.RDB_HEADER_BYTES)

@@ -231,9 +231,8 @@ truncate -c -s $good '$file': $offline"
 # What a rewrite or snapshot writes before it renames it: no server removes what another left.
 # temp-appendonly.aof.incr stays: it can be the only copy of writes.
 remove_stale() {
-  for path in "$data"/temp-rewriteaof-*.aof "$data"/temp-*.rdb "$data"/temp-*.manifest \
-    "$parts"/temp-rewriteaof-*.aof "$parts"/temp-*.rdb "$parts"/temp-*.manifest; do
-    if [ -f "$path" ]; then
+  for path in "$data"/temp-* "$parts"/temp-*; do
+    if [ -f "$path" ] && printf '%s\n' "${path##*/}" | grep -E -q -x "$temp_files"; then
       rm -f "$path"
       echo "mended: removed $path, which no server uses any more"
     fi
