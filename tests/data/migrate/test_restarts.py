@@ -156,6 +156,27 @@ def test_empty_read_only_new_server_is_checked_before_a_migration(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
+@pytest.mark.parametrize("options", [(), ("--copy",)], ids=["replication", "copy"])
+@pytest.mark.parametrize(
+    ("denied", "error"), [("xadd", "cannot run a BullMQ test job"), ("eval_ro", "refused EVAL_RO")]
+)
+def test_empty_read_only_new_server_must_be_able_to_run_jobs(denied, error, options, tmp_path):
+    with two_servers(tmp_path) as (old, new):
+        old.call("SET", "moved", 1)
+        new.call("REPLICAOF", *UNREACHABLE_MASTER)
+        new.call("ACL", "SETUSER", "default", f"-{denied}")
+
+        assert error in migrate(old, new, *options).stderr
+        assert new.info("replication")["role"] == "slave"
+        assert old.call("KEYS", "*") == (b"moved",)
+
+        new.call("ACL", "SETUSER", "default", "+@all")
+        assert migrate(old, new, *options).returncode == 0
+        assert new.call("GET", "moved") == b"1"
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
 def test_read_only_role_is_saved_even_if_the_run_stops_after_the_switch(tmp_path):
     class FailingSwitch(ManualClientSwitch):
         def send_to(self, server):

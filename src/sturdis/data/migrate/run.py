@@ -232,7 +232,7 @@ def _execute_plan(
     if not confirm(migration_plan):
         return MigrationResult(migration_plan, done=False)
     if migration_plan.begins:  # The trial job writes, so it runs only after the plan is confirmed.
-        trial_job.run_test_job(environment.new.link, environment.job_address, migration_plan.survey)
+        _test_target(environment, migration_plan)
     environment.begin(migration_plan.goal)
     handover.replicas = migration_plan.survey.replicas[0]
     stray_count = run_handover(migration_plan.goal, handover)
@@ -405,27 +405,24 @@ def _build_plan(
         _reject_other_migration(marker, str(old), str(new))
     facts = _collect_preflight_facts(old, new, asked_to_copy=copies)
     # A target that was emptied or replaced since the last attempt must be checked again.
-    needs_checks = (
+    is_new = (
         goal is MigrationGoal.MOVE
         and (marker is None or pair.target.note is None)
         and pair.source.role is MigrationRole.PRIMARY  # The permission check would promote it.
         and _awaits_data(pair.target)
     )
-    # The other checks write to the target, which a failed or aborted sync leaves read-only.
-    is_new = needs_checks and pair.target.role is MigrationRole.PRIMARY
     warnings = (
         rollback_preflight.check_rollback(old, new, pair) if goal is MigrationGoal.ABORT else ()
     )
-    if needs_checks:
+    if is_new:
         facts = structs.replace(facts, inventory=old.take_inventory())
         preflight.validate_migration(facts)
         warnings = tuple(preflight.iter_warnings(facts))
     is_done = plan.is_goal_reached(goal, pair) and _is_sentinel_group_ready(goal, new, facts)
     if is_new:
-        for server in (old, new):
-            server.require_permissions(replicates=not copies)
-        if facts.uses_copy or facts.source.release.product != facts.target.release.product:
-            functions.require_loadable_libraries(old.link, new.link)
+        old.require_permissions(replicates=not copies)
+    if is_new and pair.target.role is MigrationRole.PRIMARY:
+        _check_writable_target(environment, facts)
     return MigrationPlan(
         goal=goal,
         source=str(old),
@@ -443,6 +440,27 @@ def _build_plan(
         to=environment.to,
         begins=is_new,
     )
+
+
+def _check_writable_target(environment: MigrationEnvironment, facts: PreflightFacts) -> None:
+    """Run the checks that leave nothing behind, but need a target that accepts writes."""
+    environment.new.require_permissions(replicates=not facts.asked_to_copy)
+    if facts.uses_copy or facts.source.release.product != facts.target.release.product:
+        functions.require_loadable_libraries(environment.old.link, environment.new.link)
+
+
+def _test_target(environment: MigrationEnvironment, migration_plan: MigrationPlan) -> None:
+    """Run the test job, and any checks that a read-only target had to skip during planning.
+
+    A failed or aborted sync leaves the target read-only. It gets that role back afterwards.
+    """
+    new = environment.new
+    facts = migration_plan.survey
+    with ExitStack() as stack:
+        if migration_plan.seen.target.role is MigrationRole.CLOSED:
+            stack.enter_context(new.accept_writes_temporarily())
+            _check_writable_target(environment, facts)
+        trial_job.run_test_job(new.link, environment.job_address, facts)
 
 
 def _awaits_data(target: MigrationServerStatus) -> bool:

@@ -3,14 +3,15 @@
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
 
+from sturdis.access.local import signals
 from sturdis.access.redis import fallbacks
 from sturdis.access.redis.client import RedisConnection, info
 from sturdis.access.redis.dragonfly import emulates_cluster
@@ -332,6 +333,16 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         self._stop_replicating(observation)
         if observation.note is not None and observation.note.is_left:
             self.write_marker(msgspec.structs.replace(observation.note, is_left=False))
+
+    @contextmanager
+    def accept_writes_temporarily(self) -> Iterator[None]:
+        """Promote a read-only server for the duration of the block."""
+        self.promote()
+        try:
+            yield
+        finally:
+            with signals.defer_signals():
+                self.close()
 
     def _stop_replicating(self, observation: ServerState) -> None:
         """Become a master, and wait for the replicas that `min-replicas-to-write` requires."""
