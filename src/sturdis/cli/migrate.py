@@ -121,7 +121,8 @@ def command(
     With --context, pass the address that clients in the cluster use to --from, such as
     redis://SERVICE.NAMESPACE.
 
-    Exit code: 1 if the old server accepted jobs after the switch or still has clients.
+    Exit code: 1 if jobs were added to or processed on the old server after the switch, or if it
+    still has clients.
     """
     from sturdis.data.migrate import run
     from sturdis.model.target import TargetRequest
@@ -161,7 +162,11 @@ def command(
             spec=spec,
         )
         progress.print_result(result)
-    return 1 if (result.strays or result.astray) and not dry_run else 0
+    return 1 if _is_former_master_used(result) and not dry_run else 0
+
+
+def _is_former_master_used(result: "MigrationResult") -> bool:
+    return bool(result.strays or result.repeated or result.astray)
 
 
 def _resolve_new_server(
@@ -428,7 +433,7 @@ def _format_result(result: "MigrationResult") -> str:
         ),
         f"Writes were paused for {result.paused:.2f}s." if result.paused else "",
     )
-    color = "yellow" if result.strays or result.astray or result.restart_warnings else "green"
+    color = "yellow" if _is_former_master_used(result) or result.restart_warnings else "green"
     return screen.join_sections(
         screen.join_lines(
             screen.format_headline(f"{_RESULT_LABELS[goal]}: {current} accepts writes.", color),
@@ -447,6 +452,15 @@ def _format_warnings(result: "MigrationResult", name: str) -> Iterator[str]:
             "",
             f"{pluralize(result.strays, 'job was', 'jobs were')} added to {name} after the switch "
             "and not migrated",
+        )
+    if result.repeated:
+        yield screen.format_problem(
+            "warning",
+            "",
+            f"at least {pluralize(result.repeated, 'job was', 'jobs were')} processed or removed "
+            f"on {name} after the switch",
+            why="the jobs were migrated before that, so they may run twice",
+            fix="make sure that no worker uses that server",
         )
     if result.still_open:
         yield screen.format_problem(
@@ -504,6 +518,7 @@ def _result_to_dict(result: "MigrationResult") -> dict[str, object]:
         "jobs": plan.survey.jobs,
         "clients": len(plan.survey.clients),
         "left_behind": result.strays,
+        "may_run_twice": result.repeated,
         "astray": list(result.astray),
         "forgetful": list(result.forgetful),
         "restart_warnings": [

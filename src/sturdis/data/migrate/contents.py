@@ -18,7 +18,7 @@ from sturdis.access.redis.client import (
 )
 from sturdis.model import replies
 from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue, QueueSnapshot
+from sturdis.model.bullmq.queues import FINISHED_STATES, ID_COUNTER_MARGIN, Queue, QueueSnapshot
 from sturdis.model.replies import Command, ErrorReply, Reply, as_int, decode_strings
 
 BATCH_SIZE = 200
@@ -197,6 +197,17 @@ def count_added_jobs(link: RedisConnection, queues: Sequence[Queue]) -> int:
         with keyspace.using_database(link, db):
             (counters,) = execute_pipeline(link, [("MGET", *(queue.key("id") for queue in batch))])
             total += sum(map(as_int, counters if isinstance(counters, tuple) else ()))
+    return total
+
+
+def count_unfinished_jobs(link: RedisConnection, queues: Sequence[Queue]) -> int:
+    """Return the number of jobs that have not completed or failed yet."""
+    states = [state for state in STATES if state.name not in FINISHED_STATES]
+    total = 0
+    for db, group in groupby(queues, lambda queue: queue.db):
+        commands = [(state.count, queue.key(state.part)) for queue in group for state in states]
+        with keyspace.using_database(link, db):
+            total += sum(map(as_int, execute_pipeline(link, commands, measure=False)))
     return total
 
 

@@ -6,7 +6,7 @@ read-only. The migration's state is stored in a marker key, `sturdis:migrate`.
 
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -131,7 +131,7 @@ class Handover:
         self._paused_side: Side | None = None
         self._paused_at = 0.0
         self._may_reopen = False
-        self._added_job_count: int | None = None
+        self._job_counts: Mapping[str, int] | None = None
         self._sent_to: Side | None = None
         self._compared_offset: int | None = None
         self.replicas = 0
@@ -161,7 +161,7 @@ class Handover:
         if pair.source.can_resume and pair.source.role is MigrationRole.CLOSED:
             can_resume = not rollback_preflight.find_unsupported_writes(*self._servers.values())
             pair = replace(pair, source=replace(pair.source, can_resume=can_resume))
-        return pair if self._paused_side or not pair.has_switched else self._attach_job_count(pair)
+        return pair if self._paused_side or not pair.has_switched else self._attach_job_counts(pair)
 
     @contextmanager
     def _reply_timeouts(self) -> Iterator[None]:
@@ -238,15 +238,17 @@ class Handover:
         """Return both servers, starting with the one on the given side."""
         return self._servers[side], self._servers[side.other]
 
-    def _attach_job_count(self, pair: MigrationState) -> MigrationState:
-        """Record the former master's total job count, to detect jobs added to it later."""
+    def _attach_job_counts(self, pair: MigrationState) -> MigrationState:
+        """Add the former master's job counts, which show whether it was used after the switch."""
         old = pair.writer.other
-        if self._added_job_count is None:
+        if self._job_counts is None:
             link = self._servers[old].link
-            self._added_job_count = contents.count_added_jobs(link, contents.list_queue_names(link))
-        return replace(
-            pair, **{old.value: replace(pair.get_server(old), added=self._added_job_count)}
-        )
+            queues = contents.list_queue_names(link)
+            self._job_counts = {
+                "added": contents.count_added_jobs(link, queues),
+                "unfinished": contents.count_unfinished_jobs(link, queues),
+            }
+        return replace(pair, **{old.value: replace(pair.get_server(old), **self._job_counts)})
 
     def _create_marker(self, side: Side) -> None:
         source, target = self._get_servers(side)
@@ -414,7 +416,7 @@ class Handover:
 
     def _make_read_only(self, side: Side) -> None:
         self._may_reopen = self._paused_side is side
-        self._added_job_count = None  # recount, as jobs may have been added since
+        self._job_counts = None  # recount, as jobs may have been added since
         self._servers[side].close()
 
     def _promote(self, side: Side) -> None:
@@ -468,7 +470,7 @@ class Handover:
     def _record_switch(self, side: Side) -> None:
         """Advance the new master's job ID counters, and record the switch in its marker."""
         server, other = self._get_servers(side)
-        self._added_job_count = None
+        self._job_counts = None
         marker = _read_marker(server)
         if self._paused_side is None:
             _require_current_copy(server, other)
@@ -480,16 +482,20 @@ class Handover:
         if self._paused_side is None:
             # After an interruption, a server that stays writable may have jobs that were not moved.
             old_job_count = min(old_job_count, contents.count_added_jobs(server.link, queues))
+        unfinished_count = contents.count_unfinished_jobs(other.link, queues)
         other.renew_pause()  # this step takes the most round trips
         contents.advance_job_ids(server.link, queues)
         other_state = other.inspect()
         closed_at = "" if other_state.is_master else other_state.replication_position
         marker = replace(
-            marker, turn=marker.turn + 1, writer=side, left=old_job_count, closed_at=closed_at
-        )
-        unsupported_writes = inventory.count_unsupported_writes(server.link, other.link)
-        marker = replace(
-            marker, failed_writes=other_state.failed_writes, unknown_writes=unsupported_writes
+            marker,
+            turn=marker.turn + 1,
+            writer=side,
+            left=old_job_count,
+            unfinished=unfinished_count,
+            closed_at=closed_at,
+            failed_writes=other_state.failed_writes,
+            unknown_writes=inventory.count_unsupported_writes(server.link, other.link),
         )
         self._may_reopen = False  # A copy has no PROMOTE step, and a rerun would now go forward.
         if not other_state.is_master:  # Once the marker is written, a rerun has nothing left to do.

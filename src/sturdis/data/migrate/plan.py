@@ -113,6 +113,8 @@ class MigrationMarker(Struct, frozen=True):
     intact."""
     unknown_writes: Mapping[str, int] = {}
     """Call counts at switchover for write commands that the old server does not support."""
+    unfinished: int = 0
+    """Number of unfinished jobs on the former master at the time of the switch."""
 
     def format_command(self, option: str, *more: str) -> str:
         """Return the command line to `--abort` or `--confirm` this migration."""
@@ -149,6 +151,8 @@ class MigrationServerStatus(Struct, frozen=True):
     """Total number of jobs ever added to this server's queues."""
     may_overwrite: bool = False
     """Whether the user passed `--copy`, which allows overwriting a stale copy."""
+    unfinished: int | None = None
+    """Number of unfinished jobs, if they were counted."""
 
 
 class MigrationState(Struct, frozen=True):
@@ -207,19 +211,33 @@ class MigrationState(Struct, frozen=True):
     def stray_job_count(self) -> int:
         """The number of jobs added to the former master after the switchover.
 
-        This can happen if a restart made it writable again. The count is 0 once it has the current
-        master's latest marker, which means that it has been resynced.
+        This can happen if it is a managed server, or if a restart made it writable again.
         """
-        marker = self.get_server(self.writer).note
+        marker = self._get_switch_marker()
         old = self.get_server(self.writer.other)
-        if (
-            marker is None
-            or old.note is None
-            or old.note.turn >= marker.turn
-            or not self.is_same_migration
-        ):
+        return 0 if marker is None else max(0, old.added - marker.left)
+
+    @property
+    def repeated_job_count(self) -> int:
+        """The minimum number of jobs that left the former master's queues after the switchover.
+
+        The current master has these jobs too, and does not know that they were finished or removed.
+        """
+        marker = self._get_switch_marker()
+        old = self.get_server(self.writer.other)
+        if marker is None or old.unfinished is None:
             return 0
-        return max(0, old.added - marker.left)
+        if old.added < marker.left:  # It has loaded an older snapshot, which has fewer jobs.
+            return 0
+        return max(0, marker.unfinished - old.unfinished)
+
+    def _get_switch_marker(self) -> MigrationMarker | None:
+        """Return the marker of the last switch, unless the former master was resynced since."""
+        marker = self.get_server(self.writer).note
+        old_marker = self.get_server(self.writer.other).note
+        if marker is None or old_marker is None or not self.is_same_migration:
+            return None
+        return marker if old_marker.turn < marker.turn else None
 
 
 class StepKind(Enum):

@@ -105,6 +105,11 @@ class MigrationResult:
     restart_warnings: tuple[restarts.RestartWarning, ...] = ()
     """What a restart of either server would break, and how to prevent it."""
 
+    @property
+    def repeated(self) -> int:
+        """Minimum number of jobs that the former master finished or removed after the switch."""
+        return self.plan.seen.repeated_job_count
+
 
 def migrate(
     source: TargetRequest | str,
