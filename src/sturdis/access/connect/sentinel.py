@@ -82,16 +82,18 @@ def _query_peer(
     ):
         # Through a tunnel or a mapped port, its address may be another sentinel's.
         own_id = link.call("SENTINEL", "MYID")
-        if replies.as_text(own_id) == peer["runid"]:
-            return sentinels.query_master(link.call, master_name)
         # Redis 6.0 has no MYID, and a sentinel that lost its config file has a new ID.
-        its_peers = _parse_entries(link.call("SENTINEL", "SENTINELS", master_name))
-        if any(other["runid"] in group_ids for other in its_peers):
+        if replies.as_text(own_id) == peer["runid"] or _knows_group(link, master_name, group_ids):
             return sentinels.query_master(link.call, master_name)
         has_third_member = len(group_ids) > 2  # noqa: PLR2004
         if has_third_member or not isinstance(own_id, ErrorReply):
             return None
     return {}
+
+
+def _knows_group(link: RedisConnection, master_name: str, group_ids: Collection[str]) -> bool:
+    peers = _parse_entries(link.call("SENTINEL", "SENTINELS", master_name))
+    return any(peer["runid"] in group_ids for peer in peers)
 
 
 def connect_to_master(
