@@ -10,6 +10,7 @@ from tests.cluster.applying import ApplyRunner
 from tests.cluster.deployments import RunningDeployment
 from tests.cluster.diagnosed import doctor
 from tests.cluster.sentinel_load import PODS, LoadedSentinelDeployment, run_sentinel_load
+from tests.support.running import error_code
 from tests.support.servers import wait_until
 
 
@@ -42,6 +43,29 @@ def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, report_metrics
         redis.fails("the master's volume is lost", lambda: redis.delete(master))
         redis.wait_served()
         wait_until(lambda: not redis.spinning(), "no sentinel to spin", seconds=120)
+
+
+HIDE_MASTER = """
+export REDISCLI_AUTH=$STURDIS_PASSWORD
+redis-cli --user sturdis -p 26379 sentinel remove "$1"
+redis-cli --user sturdis replicaof 127.0.0.1 0
+"""
+"""Makes a pod's sentinel forget the master named $1, and its server a disconnected replica."""
+
+
+@pytest.mark.sentinels
+def test_replica_is_not_taken_for_the_master_if_no_sentinel_reports_one(deployed):
+    deployed.wait_for_sentinels()
+    assert "is a replica" not in deployed.sturdis("queues").stderr
+    for pod in PODS:
+        script = ("sh", "-ec", HIDE_MASTER, "sh", f"{deployed.namespace}.redis")
+        deployed.kubectl("exec", pod, "-c", "redis", "--", *script)
+
+    listing = deployed.sturdis("queues")
+    change = deployed.sturdis("queues", "pause", "mails", "--yes", "--json")
+
+    assert "is a replica of 127.0.0.1:0" in listing.stderr
+    assert error_code(change) == "target.replica"
 
 
 UNDO_ROTATION = """

@@ -37,6 +37,11 @@ def command(output: Output, target: str | None, folder: Path, place: ServerOptio
 
     request, spec = place.resolve_target_and_spec(output, target, "copy", str(folder))
     result = run.copy(folder, request, show_copy_progress, spec)
+    if result.replica_of:
+        output.warning(
+            f"{result.address} is a replica of {result.replica_of}, so the copy may lack the "
+            "latest writes"
+        )
     if output.json:
         output.print_json(_result_to_dict(result))
     else:
@@ -52,6 +57,7 @@ def _result_to_dict(result: "AofCopyResult") -> dict[str, object]:
         "bytes": result.size,
         "left_out": result.left_out,
         "server": result.server,
+        "replica_of": result.replica_of or None,
     }
 
 

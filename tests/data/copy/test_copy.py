@@ -290,3 +290,13 @@ def test_reports_files_deleted_during_the_copy(data):
     with pytest.raises(DataError) as exc_info:
         copying.ensure_no_files_deleted(manifest, Manifest(manifest.entries[1:]))
     assert exc_info.value.code == "data.changed"
+
+
+@pytest.mark.slow
+def test_warns_that_a_replica_may_lack_writes(tmp_path):
+    with start_server(tmp_path / "data", *AOF) as server:
+        server.call("REPLICAOF", "127.0.0.1", 0)
+        result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server), "--json")
+
+    assert "may lack the latest writes" in result.stderr
+    assert json.loads(result.stdout)["replica_of"] == "127.0.0.1:0"

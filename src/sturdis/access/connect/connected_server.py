@@ -77,6 +77,11 @@ class ConnectedServer:
         return self.kind == "sentinel" or self.is_discovered
 
     @property
+    def is_replica(self) -> bool:
+        """Whether the server is a replica, in a pod or not."""
+        return self.kind == "replica" or (self.kind == "pod" and bool(self.replica_of))
+
+    @property
     def provider(self) -> providers.RedisProvider | None:
         """The managed service that hosts the server, or None if none is recognized."""
         return providers.detect_provider(self.address)
@@ -115,13 +120,20 @@ class ConnectedServer:
         Raises:
             TargetError: `target.replica`.
         """
-        if self.kind == "replica":
-            raise TargetError(
-                "target.replica",
-                f"{self.name} is a replica, but `{verb}` requires the master",
-                why=f"it replicates from {self.replica_of or 'another server'}",
-                do="pass the address of the master, or of one of its sentinels",
+        if not self.is_replica:
+            return
+        advice = "pass the address of the master, or of one of its sentinels"
+        if self.kind == "pod":
+            advice = (
+                "try again after any failover has finished. If this continues, find out why the "
+                f"sentinels do not report the master's pod:\n  {self.commands.sturdis('doctor')}"
             )
+        raise TargetError(
+            "target.replica",
+            f"{self.name} is a replica, but `{verb}` requires the master",
+            why=f"it replicates from {self.replica_of or 'another server'}",
+            do=advice,
+        )
 
     def require_one_server(self, verb: str, instead: str) -> None:
         """Reject a Redis Cluster for a single-server command, suggesting `instead` as the fix.

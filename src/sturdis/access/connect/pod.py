@@ -68,6 +68,11 @@ class PodConnection:
         return self._build_socket_address(self._login)
 
     @property
+    def may_be_replica(self) -> bool:
+        """Whether the pod is one of several. If no sentinel names the master, any pod is used."""
+        return self._serving.sentinels is not None
+
+    @property
     def container(self) -> Container:
         """The server's container, in which commands can be executed."""
         return Container(self._cluster, self._deployment.pod, self._deployment.container)

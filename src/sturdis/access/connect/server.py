@@ -216,5 +216,6 @@ def open_server(
             kind="pod",
             origin=origin,
             masters=(address,),
+            replica_of=login.identify(address).master if pod.may_be_replica else "",
             container=pod.container,
         )

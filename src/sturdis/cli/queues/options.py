@@ -92,7 +92,7 @@ class ServerOptions:
             if not reads_only:
                 server.require_master(verb[0])
                 announce_server(output, server)
-            elif server.kind == "replica":
+            elif server.is_replica:
                 output.warning(
                     f"{server.name} is a replica of {server.replica_of or 'another server'}. Its "
                     "data may be out of date, and workers connect to the master"

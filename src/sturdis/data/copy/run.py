@@ -45,7 +45,8 @@ def copy(
 
             files = CopyDestination(folder, source=PodFiles(server.container))
         result = _copy(CopySource(server.address, server.commands), files, tell)
-    return replace(result, address=server.name)
+    replica_of = server.replica_of if server.is_replica else ""
+    return replace(result, address=server.name, replica_of=replica_of)
 
 
 def _copy(

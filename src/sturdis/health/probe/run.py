@@ -124,7 +124,7 @@ def _probe(
             verdicts[queue] = QueueProbeResult(
                 queue.base, ProbeStatus.UNKNOWN, masters.get_failure_reason(queue)
             )
-    replica_of = server.replica_of if server.kind == "replica" else ""
+    replica_of = server.replica_of if server.is_replica else ""
     return ProbeReport(
         name, tuple(verdicts[queue] for queue in requested_queues), coverage, replica_of
     )

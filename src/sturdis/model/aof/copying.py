@@ -44,6 +44,8 @@ class AofCopyResult(Struct, frozen=True):
     """Number of bytes skipped because of a partial write at the end of the last file."""
     server: str | None
     """The server that `sturdis up` would use for the copy, or None if it is not installed."""
+    replica_of: str = ""
+    """The master's HOST:PORT, if a replica was copied."""
 
 
 def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) -> None:
