@@ -88,7 +88,8 @@ function commandToType() {
   return isWindows ? `node "${__filename}"` : `node '${__filename.replaceAll("'", "'\\''")}'`;
 }
 
-const dropped = droppedOptions(process.env, process.argv.slice(2), commandToType());
+const command = commandToType();
+const dropped = droppedOptions(process.env, process.argv.slice(2), command);
 if (dropped) fail(dropped.what, dropped.why, `run this command instead:\n    ${dropped.next}`, "usage");
 
 const python = path.join(findPackage(), isWindows ? "python/python.exe" : "python/bin/python3");
@@ -97,7 +98,7 @@ const python = path.join(findPackage(), isWindows ? "python/python.exe" : "pytho
 const sharesTerminal = isWindows || [0, 1, 2].some((descriptor) => tty.isatty(descriptor));
 const child = spawn(python, [path.join(__dirname, "start.py"), ...process.argv.slice(2)], {
   detached: !sharesTerminal,
-  env: { ...process.env, STURDIS_COMMAND: commandToType(), STURDIS_NOHUP: !isWindows && isUnderNohup() ? "1" : "" },
+  env: { ...process.env, STURDIS_COMMAND: command, STURDIS_NOHUP: !isWindows && isUnderNohup() ? "1" : "" },
   // The pipe closes when this process is killed. On Windows, Node kills its children automatically.
   stdio: ["inherit", "inherit", "inherit", ...(isWindows ? [] : ["pipe"])],
 });

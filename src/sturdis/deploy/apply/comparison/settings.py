@@ -89,10 +89,9 @@ def compare_settings(
                 advice="run this command as a user who can read that ConfigMap",
             )
         texts = [item for item in conf_files if isinstance(item, str)]
-        declared = _read_declared_settings(spec, facts, texts)
-        yield from _check_unknown_password(spec, facts, declared)
-        yield from _check_declared_databases(declared.pop("databases", ""))
-        current = declared
+        current = _read_declared_settings(spec, facts, texts)
+        yield from _check_unknown_password(spec, facts, current)
+        yield from _check_declared_databases(current.pop("databases", ""))
     reference = server.reference
     if isinstance(reference, Unavailable):
         yield Unchecked("which settings differ from their defaults", reference.reason)
