@@ -21,13 +21,13 @@ from sturdis.data.migrate import (
     contents,
     drain,
     inventory,
+    refusals,
     rollback_preflight,
     server_state,
     sync_progress,
 )
 from sturdis.data.migrate.clients import WAIT_SECONDS, ManualClientSwitch
 from sturdis.data.migrate.plan import (
-    FLUSH_COMMANDS_TEXT,
     MigrationGoal,
     MigrationMarker,
     MigrationRole,
@@ -50,8 +50,6 @@ from sturdis.data.migrate.sync_progress import MAX_SYNC_ATTEMPTS, SyncProgress
 from sturdis.data.shared import functions, key_copy
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.replies import get_int_field
-from sturdis.model.running_command import get_commands_for
-from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
@@ -314,7 +312,7 @@ class Handover:
             if is_synced and not sync_progress.is_writing_aof(observation):
                 return
             if observation.is_master:
-                raise _unexpected_promotion_error(follower, leader)
+                raise refusals.unexpected_promotion_error(follower, leader)
             stage = sync_progress.format_progress(observation, sender)
             self._on_progress(stage)
             progress = sync_progress.measure_progress(observation, sender)
@@ -323,9 +321,9 @@ class Handover:
             previous = progress
             if time.monotonic() - last_progress_at > self._stall_seconds:
                 why = f"no progress for {self._stall_seconds:.0f}s while {stage}"
-                raise _not_synced_error(follower, leader, why)
+                raise refusals.not_synced_error(follower, leader, why)
             if get_int_field(sender.info, "sync_full") > max_syncs:
-                raise _too_many_syncs_error(follower, leader)
+                raise refusals.too_many_syncs_error(follower, leader)
 
     def _poll_both(
         self, follower: MigrationServer, leader: MigrationServer, interval: float = POLL_SECONDS
@@ -358,7 +356,7 @@ class Handover:
             self._wait_for_disconnect(follower)  # Writes there would be overwritten by the copy.
             self._paused_side, self._paused_at = side, time.monotonic()
             return  # clients are gone, and keys are copied once the master is read-only
-        _require_intact_replica(follower, leader)
+        refusals.require_intact_replica(follower, leader)
         self._paused_side = side
         with self._reply_timeouts():  # Re-enter for the shorter timeout, now that clients wait.
             self._clients.hold(leader)
@@ -366,16 +364,16 @@ class Handover:
             self._paused_at = time.monotonic()
             leader.pause_and_disconnect(MAX_PAUSE_SECONDS, self._grace)
             self._wait_for_catch_up(follower, leader)
-            _require_intact_replica(follower, leader)
+            refusals.require_intact_replica(follower, leader)
             difference = contents.find_difference(leader.link, follower.link, queries)
             difference = difference or comparison.recheck_mismatches(
                 leader.link, follower.link, mismatched_keys, RECHECK_SECONDS
             )
             self._compared_offset = leader.inspect().replication_offset
         if time.monotonic() - self._paused_at > MAX_PAUSE_SECONDS + self._grace:
-            raise _catch_up_timeout_error(leader)
+            raise refusals.catch_up_timeout_error(leader, MAX_PAUSE_SECONDS)
         if difference:
-            raise _data_mismatch_error(leader, follower, difference)
+            raise refusals.data_mismatch_error(leader, follower, difference)
 
     def _expect_reconnections(self, server: MigrationServer) -> None:
         """Delay the final check until clients that are about to be disconnected can be back."""
@@ -412,7 +410,9 @@ class Handover:
             ):
                 return
             if not has_same_replid or time.monotonic() > deadline:
-                raise _not_synced_error(follower, leader, "the last writes were not replicated")
+                raise refusals.not_synced_error(
+                    follower, leader, "the last writes were not replicated"
+                )
 
     def _make_read_only(self, side: Side) -> None:
         self._may_reopen = self._paused_side is side
@@ -447,7 +447,7 @@ class Handover:
 
             def require_no_writes(changed_keys: int) -> None:
                 if changed_keys:
-                    raise _early_writes_error(server, source, changed_keys)
+                    raise refusals.early_writes_error(server, source, changed_keys)
 
             def on_progress(copied: int) -> None:
                 require_no_writes(external_changes.count_changed_keys())
@@ -464,7 +464,7 @@ class Handover:
             )
         queries = contents.build_digest_queries(contents.list_queue_names(source.link))
         if difference := contents.find_difference(source.link, server.link, queries):
-            raise _data_mismatch_error(source, server, difference)
+            raise refusals.data_mismatch_error(source, server, difference)
         server.write_marker(_read_marker(server, copying=False))
 
     def _record_switch(self, side: Side) -> None:
@@ -473,7 +473,7 @@ class Handover:
         self._job_counts = None
         marker = _read_marker(server)
         if self._paused_side is None:
-            _require_current_copy(server, other)
+            refusals.require_current_copy(server, other)
         if side is Side.TARGET and not self._force_copy:  # --copy must work without CONFIG SET
             size = backlog.clamp_backlog_size(MAX_BACKLOG_BYTES, server.inspect().info)
             server.configure(MIGRATION_SETTINGS | {"repl-backlog-size": str(size)})
@@ -561,122 +561,3 @@ def _read_marker(server: MigrationServer, **changes: Any) -> MigrationMarker:
             do="run the same command again to see your options",
         )
     return replace(marker, **changes)
-
-
-def _require_intact_replica(follower: MigrationServer, leader: MigrationServer) -> None:
-    """Raise an error if the replica was promoted or has dropped writes.
-
-    A replica that has dropped writes is also detached from its master.
-
-    Raises:
-        MigrateError: `migrate.not_synced`, `migrate.differs`.
-    """
-    observation = follower.inspect()
-    sender = leader.inspect()
-    if observation.is_master:
-        raise _unexpected_promotion_error(follower, leader)
-    if server_state.has_dropped_writes(observation, sender):
-        follower.close()
-        raise MigrateError(
-            "migrate.differs",
-            f"{follower} dropped writes from {leader}, so clients were not switched",
-            why=f"{observation.product} does not support these commands, which are listed in that "
-            f"server's log. {leader} still has all the data",
-            do=f"empty {follower} (REPLICAOF NO ONE, FLUSHALL, FUNCTION FLUSH), then run the "
-            "command again with --copy",
-        )
-
-
-def _require_current_copy(server: MigrationServer, former_master: MigrationServer) -> None:
-    """Compare the jobs again after an interruption, if the former master has stayed writable.
-
-    Raises:
-        MigrateError: `migrate.differs`.
-    """
-    observation = former_master.inspect()
-    if not (observation.is_master and observation.note is not None and observation.note.is_left):
-        return
-    queries = contents.build_digest_queries(contents.list_queue_names(former_master.link))
-    if difference := contents.find_difference(former_master.link, server.link, queries):
-        raise MigrateError(
-            "migrate.differs",
-            f"{server} does not have the same jobs as {former_master}, so clients were not "
-            "switched",
-            why=f"one of them was written to after the keys were copied: {difference}",
-            do=f"if clients have used {server}, first add their jobs to {former_master}.\n"
-            "Make that server the active one again, by running the same command "
-            f"{'without' if observation.note.writer is Side.TARGET else 'with'} --abort.\n"
-            f"Then empty {server} by running {FLUSH_COMMANDS_TEXT}, and start again",
-        )
-
-
-def _unexpected_promotion_error(follower: MigrationServer, leader: MigrationServer) -> MigrateError:
-    return MigrateError(
-        "migrate.not_synced",
-        f"{follower} stopped replicating from {leader}, so clients were not switched",
-        why="it was restarted, or something else promoted it, such as a Kubernetes operator",
-        do=f"empty {follower} by running {FLUSH_COMMANDS_TEXT}. Then run the command again with "
-        "--copy, which does not change that server's role",
-    )
-
-
-def _data_mismatch_error(old: MigrationServer, new: MigrationServer, why: str) -> MigrateError:
-    return MigrateError(
-        "migrate.differs",
-        f"{new} does not have the same jobs as {old}, so clients were not switched",
-        why=why,
-        do="to cancel the migration, run the same command with --abort",
-    )
-
-
-def _early_writes_error(
-    server: MigrationServer, source: MigrationServer, key_count: int
-) -> MigrateError:
-    queues_command = get_commands_for(str(server)).sturdis("queues")
-    return MigrateError(
-        "migrate.clients",
-        f"clients started writing to {server} before all keys were copied",
-        why=f"they changed {pluralize(key_count, 'key')}, which the copy would overwrite",
-        do="stop these clients, and check which jobs they added:\n"
-        f"  {queues_command}\n"
-        f"Add those jobs to {source}, which accepts writes again.\n"
-        f"Then empty {server} and run the same command again",
-    )
-
-
-def _not_synced_error(follower: MigrationServer, leader: MigrationServer, why: str) -> MigrateError:
-    return MigrateError(
-        "migrate.not_synced",
-        f"{follower} did not receive all the data from {leader}, so clients were not switched",
-        why=why,
-        do=f"check the log of {follower}, then run the same command again. To cancel the "
-        "migration instead, add --abort",
-    )
-
-
-def _too_many_syncs_error(follower: MigrationServer, leader: MigrationServer) -> MigrateError:
-    return MigrateError(
-        "migrate.not_synced",
-        (
-            f"the full sync from {leader} restarted more than {MAX_SYNC_ATTEMPTS} "
-            "times without finishing, "
-            f"so clients were not switched"
-        ),
-        why=f"writes during the sync overflow the replication buffer for {follower}, or the "
-        "network is unreliable",
-        do=f"increase client-output-buffer-limit for replicas on {leader}, then run the same "
-        "command again. To cancel the migration instead, add --abort",
-    )
-
-
-def _catch_up_timeout_error(leader: MigrationServer) -> MigrateError:
-    return MigrateError(
-        "migrate.not_synced",
-        (
-            f"the replica did not catch up with {leader} within {MAX_PAUSE_SECONDS:.0f}s, "
-            "so clients "
-            f"were not switched"
-        ),
-        why="switching would have paused writes for too long",
-        do="run the same command again when the load is lower",
-    )
