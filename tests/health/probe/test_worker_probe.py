@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 from bullmq import Queue, Worker
 
-from sturdis.access.local import ports
+from sturdis.access.local import binaries, ports
 from sturdis.drill.load.python_bullmq import connect_bullmq
 from sturdis.health.probe import run
 from sturdis.health.probe.evaluation import ProbeStatus
 from sturdis.model.address import Address
+from tests.support.clusters import find_key_owner, running_cluster
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, Server, start_server
 
@@ -85,6 +86,21 @@ def test_does_not_blame_workers_while_writes_are_paused(tmp_path):
         server.call("CLIENT", "UNPAUSE")
     assert state is ProbeStatus.UNKNOWN
     assert "paused writes" in why
+
+
+@pytest.mark.slow
+def test_detects_paused_writes_on_every_master_of_a_cluster(tmp_path):
+    with running_cluster(tmp_path, binaries.find_embedded()) as servers:
+        names = [f"{{queue-{number}}}" for number in range(10)]
+        name_by_port = {find_key_owner(servers, name).port: name for name in names}
+        for server in servers:
+            name = name_by_port[server.port]
+            asyncio.run(add(server, name))
+            server.call("CLIENT", "PAUSE", 600_000, "WRITE")
+            state, why = probe_queue(server, name)
+            server.call("CLIENT", "UNPAUSE")
+            assert state is ProbeStatus.UNKNOWN
+            assert "paused writes" in why
 
 
 def test_paused_and_rate_limited_queues_are_healthy(server):
