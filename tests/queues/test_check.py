@@ -302,6 +302,16 @@ def test_repairs_long_lists_on_full_server(link, tmp_path):
     assert len(sample.gaps) >= 2
 
 
+def test_scheduler_that_is_due_after_the_year_9999_is_not_dead(link):
+    add(link, 1)
+    due = 1_798_948_931_747_123
+    job = link.call("EVAL", f"return 'repeat:far:' .. {due}", 0).decode()  # as BullMQ builds it
+    link.call("ZADD", "bull:q:repeat", due, "far")
+    link.call("HSET", "bull:q:repeat:far", "name", "sync", "every", 60_000, "ic", 1)
+    add(link, job, "delayed", rjk="far")
+    assert count_problems(link) == {}
+
+
 def test_finished_schedulers_are_not_dead_and_duplicates_are_reported(link):
     add(link, 1)
     soon = now_ms() + 3_600_000

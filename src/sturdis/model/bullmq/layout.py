@@ -116,6 +116,10 @@ def parse_due_time(score: str | bytes) -> int:
     return int(due) if math.isfinite(due) else 0
 
 
+_LUA_DIGITS = 14
+"""Lua writes longer numbers with an exponent, including in the job IDs that BullMQ builds."""
+
+
 def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
     """Yield the possible IDs of a scheduler's next job across library versions.
 
@@ -124,6 +128,8 @@ def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
     derived: see `identity.NextJobIndex`.
     """
     yield b"repeat:%s:%d" % (scheduler, due_ms)
+    if due_ms >= 10**_LUA_DIGITS:  # a `startDate` in microseconds gives such a time
+        yield b"repeat:%s:%.*g" % (scheduler, _LUA_DIGITS, due_ms)
     fields = scheduler.split(b":")
     for parts in (fields[:-3], fields[:-2]):  # Bull has no `tz` before an interval
         for split in range(1, len(parts)):  # both name and jobId may contain colons
