@@ -9,6 +9,7 @@ from sturdis.health.doctor import clients, problems
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.logs import findings, kinds, merging
 from sturdis.health.doctor.logs.scan import scan_log
+from sturdis.health.doctor.rules.advice import mark_resolved
 from sturdis.model.bullmq.connection import SOCKET_TIMEOUT_SECONDS
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import Likelihood
@@ -51,6 +52,13 @@ def test_merging_depends_on_codes_and_not_on_wording():
             assert len(merging.merge_findings([logged], [make_server_finding(other)])) == 1, name
         lookalike = make_server_finding("ping", logged.title, f"{name.upper()} error")
         assert len(merging.merge_findings([logged], [lookalike])) == 2, name
+
+
+@pytest.mark.parametrize("name", ["max_clients", "wrong_password"])
+def test_active_error_is_not_merged_into_a_resolved_finding(name):
+    resolved = mark_resolved(make_server_finding(KINDS[name].same_as[0]), "it happened earlier")
+    logged = diagnose_kind(name, resolved)
+    assert merging.merge_findings([logged], [resolved]) == (logged, resolved)
 
 
 @pytest.mark.parametrize(

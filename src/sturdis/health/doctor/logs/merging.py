@@ -77,7 +77,7 @@ def _is_equivalent(kind: LogErrorKind, finding: Diagnosis) -> bool:
 
 
 def _is_same_problem(kind: LogErrorKind, log_finding: Diagnosis, server_finding: Diagnosis) -> bool:
-    return not log_finding.is_over and (
+    return not (log_finding.is_over or server_finding.is_over) and (
         _is_equivalent(kind, server_finding)
         or _is_listed(server_finding, kind.explains)
         or (server_finding.is_active_problem and _is_listed(server_finding, kind.evidence_for))
