@@ -99,13 +99,20 @@ def _serve_metrics(
 ) -> Iterator[None]:
     from sturdis.access.metrics.http import MetricsServer
 
+    host = host.strip("[]")
+    is_ipv6 = ":" in host
     try:
-        listener = socket.create_server((host, port))
+        listener = socket.create_server(
+            (host, port),
+            family=socket.AF_INET6 if is_ipv6 else socket.AF_INET,
+            dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),  # as with --listen
+        )
     except OSError as error:
         raise ports.bind_error(port, error, option="--metrics", address=host) from error
     with MetricsServer(listener, exporter.samples) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        url = f"http://{host}:{listener.getsockname()[1]}/metrics"
+        url_host = f"[{host}]" if is_ipv6 else host
+        url = f"http://{url_host}:{listener.getsockname()[1]}/metrics"
         output.print_event({"event": "archive-metrics", "url": url}, f"archive: metrics at {url}")
         try:
             yield

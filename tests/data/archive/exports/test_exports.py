@@ -119,6 +119,23 @@ def test_exports_work_with_a_read_only_user(backup_env):
     assert backup_env.archive("status")["proof"]["jobs"] == 3
 
 
+def test_metrics_are_served_on_an_ipv6_address(backup_env):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("the loopback interface has no IPv6 address")
+    options = ("--exports", "--no-snapshots", "--metrics", "[::1]:0")
+    command = [STURDIS, "archive", "run", *options, backup_env.url, backup_env.address]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            url = next((line.split()[-1] for line in process.stderr if "metrics at" in line), "")
+            assert url.startswith("http://[::1]:")
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as reply:
+                assert b"sturdis_archive_healthy" in reply.read()
+        finally:
+            process.terminate()
+
+
 @pytest.mark.slow
 def test_signal_interrupts_wait_for_unresponsive_bucket(backup_env):
     with socket.create_server((LOOPBACK, 0)) as silent:
