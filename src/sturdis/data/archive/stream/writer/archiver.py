@@ -88,10 +88,12 @@ class Archiver(ArchiverState):
                         self.address = find_server()
                     session.run()
                 except SturdisError as error:
+                    # Stopping closes the connection, which is no failure to start.
+                    cannot_start = is_first and not session.has_begun and not stop.is_set()
                     if session.is_overtaken and self.lease.is_held:
                         # The other archiver exits, and this one resumes where it stopped.
                         is_outdated = True
-                    elif (is_first and not session.has_begun) or self._is_permanent(error):
+                    elif cannot_start or self._is_permanent(error):
                         raise
                     if stop.is_set() and self.has_buffered_writes.is_set():
                         raise
