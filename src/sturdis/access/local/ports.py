@@ -323,7 +323,7 @@ def bind_error(port: int, error: OSError, *, option: str, address: str = LOOPBAC
             "port.refused",
             f"cannot listen on {address}",
             why="no network interface on this machine has that address",
-            do="pass --bind an address that `ip address` or `ifconfig` lists",
+            do="listen on an address that `ip address` or `ifconfig` lists",
         )
     return PortError(
         "port.refused",
