@@ -12,8 +12,7 @@ import pytest
 from sturdis.drill.local import shim
 from sturdis.drill.local.shim import Shim
 from sturdis.errors import TargetError
-from sturdis.health.doctor import run
-from sturdis.health.doctor.fixes import heal
+from sturdis.health.doctor.fixes import heal, run
 from sturdis.health.doctor.fixes.heal import HealPlan, HealTarget
 from sturdis.model.address import Address
 from sturdis.model.commands import DEFAULT_COMMANDS

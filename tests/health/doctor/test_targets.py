@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from sturdis.health.doctor import run
+from sturdis.health.doctor.fixes import run
 from sturdis.health.verify.run import verify
 from sturdis.model.report import Verdict
 from sturdis.queues import log

@@ -10,8 +10,8 @@ from sturdis.cli.shared.progress import KubernetesProgress
 from sturdis.errors import OK, UsageError
 
 if TYPE_CHECKING:
+    from sturdis.health.doctor.fixes.run import MovedPod
     from sturdis.health.doctor.rules.nodes import NodeOffPlan
-    from sturdis.health.doctor.run import MovedPod
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
@@ -27,7 +27,7 @@ def mark_node_off(
 ) -> int:
     """Run `--node-is-off`, and return the exit status."""
     cluster = _require_cluster_request(request)
-    from sturdis.health.doctor import run
+    from sturdis.health.doctor.fixes import run
 
     line = KubernetesProgress(output)
     confirmed_plans = []
@@ -75,7 +75,7 @@ def mark_node_online(
 ) -> int:
     """Run `--node-returned`, and return the exit status."""
     cluster = _require_cluster_request(request)
-    from sturdis.health.doctor import run
+    from sturdis.health.doctor.fixes import run
 
     changed = run.mark_node_online(cluster, spec, node=node, dry_run=dry_run)
     if dry_run and changed:
@@ -102,7 +102,7 @@ def promote(
 ) -> int:
     """Run `--promote`, and return the exit status."""
     cluster = _require_cluster_request(request)
-    from sturdis.health.doctor import run
+    from sturdis.health.doctor.fixes import run
 
     run.promote(cluster, spec, pod=pod, dry_run=dry_run)
     if dry_run:

@@ -109,7 +109,7 @@ class FixSession(ExitStack):
             announce_server(self._output, self._server)
         plans.print_plan(self._output, plan.outline)
         if self._dry_run:
-            from sturdis.health.doctor.run import DryRunExit
+            from sturdis.health.doctor.fixes.run import DryRunExit
 
             self._is_announced = True
             self.plans.append(str(plan))
@@ -162,7 +162,7 @@ def enable_aof(
     dry_run: bool = False,
 ) -> int:
     """Run `--append-only`, and return the exit status."""
-    from sturdis.health.doctor import run
+    from sturdis.health.doctor.fixes import run
 
     with FixSession(output, "append-only", "--append-only", yes=yes, dry_run=dry_run) as change:
         try:
@@ -226,7 +226,7 @@ def repair_aof(
     dry_run: bool = False,
 ) -> int:
     """Run `--heal`, and return the exit status."""
-    from sturdis.health.doctor import run
+    from sturdis.health.doctor.fixes import run
 
     with FixSession(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
         try:
@@ -271,7 +271,7 @@ def free_memory(
     dry_run: bool = False,
 ) -> int:
     """Run `--free-memory`, and return the exit status."""
-    from sturdis.health.doctor import run
+    from sturdis.health.doctor.fixes import run
 
     with FixSession(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
         try:

@@ -25,7 +25,7 @@ from sturdis.drill.report import DrillOptions
 from sturdis.drill.scenario import Scenario
 from sturdis.drill.stage import DrillEnvironment, DrillRun, FaultInjector, open_run_resources
 from sturdis.errors import ClusterError, DrillError
-from sturdis.health.doctor import run as doctor_run
+from sturdis.health.doctor.fixes import run as doctor_fixes
 from sturdis.health.verify.cluster_target import ClusterTarget
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
@@ -71,7 +71,7 @@ def open_cluster_target(choices: DrillOptions) -> "Iterator[ClusterDrillTarget]"
     request = ClusterRequest(choices.target, choices.namespace, commands=commands)
 
     def declare_off(node: str) -> None:
-        doctor_run.mark_node_offline(request, spec, node=node, agree=lambda _plan: None)
+        doctor_fixes.mark_node_offline(request, spec, node=node, agree=lambda _plan: None)
 
     objects.require_single_server(spec)
     with connect(request, spec) as (cluster, deployed):
