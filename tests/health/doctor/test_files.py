@@ -11,9 +11,10 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import NOT_SAMPLED
 from sturdis.health.doctor.fixes import heal
 from sturdis.health.doctor.fixes.heal import WriteProbeResult, WriteState
-from sturdis.health.doctor.rules import data, server
+from sturdis.health.doctor.rules import data, disk_writes
 from sturdis.health.doctor.rules.data import AofLoadProblem, DataFiles
-from sturdis.health.doctor.rules.server import InspectedServer, LoggedWriteFailures
+from sturdis.health.doctor.rules.disk_writes import LoggedWriteFailures
+from sturdis.health.doctor.rules.server import InspectedServer
 from sturdis.model.aof.scan import AofScanResult, TailKind
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import SKIPPED_WRITE_CHECK, NotVisible
@@ -139,7 +140,7 @@ SERVES = "9:M * Ready to accept connections"
     ],
 )
 def test_short_write_is_reported_until_a_later_rewrite_or_restart(lines, expected):
-    assert server.parse_write_failures("\n".join(lines)) == expected
+    assert disk_writes.parse_write_failures("\n".join(lines)) == expected
 
 
 REFUSED = {"errorstat_MISCONF": "count=3", "aof_rewrites": "1"}

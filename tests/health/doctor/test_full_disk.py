@@ -11,8 +11,8 @@ from sturdis.drill import fault_options
 from sturdis.errors import TargetError
 from sturdis.health.doctor import run
 from sturdis.health.doctor.fixes import run as doctor_fixes
-from sturdis.health.doctor.rules import server as doctor_server
-from sturdis.health.doctor.rules.server import LoggedWriteFailures
+from sturdis.health.doctor.rules import disk_writes
+from sturdis.health.doctor.rules.disk_writes import LoggedWriteFailures
 from tests.drill.rigs import faulty, figure
 from tests.support.examining import advised_commands
 from tests.support.running import SERVERS
@@ -53,8 +53,8 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         filler.unlink()
         wait_until(lambda: not fault.is_rejecting_writes(), "writes to come back")
         assert conn.call("EVAL", LARGE, 0, "y") == 2
-        assert doctor_server.is_aof_corruption_likely(rig.info())
-        assert doctor_server.parse_write_failures(data_folder.read_log_tail(rig.data)).line
+        assert disk_writes.is_aof_corruption_likely(rig.info())
+        assert disk_writes.parse_write_failures(data_folder.read_log_tail(rig.data)).line
         damaged = run.doctor(url).found[0]
         assert damaged.id == "aof.damaged"
         assert f"{rig.find_last_incremental_aof()} is damaged after byte" in damaged.seen
@@ -63,7 +63,7 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
 
         healed = doctor_fixes.heal(url, agree=lambda _plan: None)
         assert healed.steps == ("rewrote the append-only file",)
-        assert doctor_server.parse_write_failures(
+        assert disk_writes.parse_write_failures(
             data_folder.read_log_tail(rig.data)
         ) == LoggedWriteFailures(is_repaired=True)
         aof = {finding.id for finding in run.doctor(url).found if finding.id.startswith("aof.")}

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.health.doctor.facts import DiskSample, ServerActivity
-from sturdis.health.doctor.rules import server
+from sturdis.health.doctor.rules import disk_writes
 from sturdis.model.commands import DEFAULT_COMMANDS
 from tests.support import healthy_facts as healthy
 from tests.support.examining import advised_commands
@@ -30,14 +30,15 @@ def make_disk_samples(*, grew: int, fsync: int | None = None, count: int = 21) -
 def get_finding_ids(seen: list[DiskSample], fsync: str = "everysec", **info: str) -> list[str]:
     live = ServerActivity(2.0, dict(healthy.INFO), healthy.INFO | info, disk_samples=seen)
     return [
-        finding.id for finding in server.diagnose_unsynced_writes(live, fsync, DEFAULT_COMMANDS)
+        finding.id
+        for finding in disk_writes.diagnose_unsynced_writes(live, fsync, DEFAULT_COMMANDS)
     ]
 
 
 def test_reports_unsynced_write_with_a_fix():
     assert get_finding_ids(make_disk_samples(grew=3)) == ["disk.unsynced"]
     live = ServerActivity(2.0, {}, {}, disk_samples=make_disk_samples(grew=3))
-    (finding,) = server.diagnose_unsynced_writes(live, "everysec", DEFAULT_COMMANDS)
+    (finding,) = disk_writes.diagnose_unsynced_writes(live, "everysec", DEFAULT_COMMANDS)
     assert "in the next 1.7s" in finding.seen
     always, _write, everysec = advised_commands(finding.do)
     assert always == "sturdis cli config set appendfsync always"

@@ -26,6 +26,7 @@ from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.rules import (
     companions,
+    disk_writes,
     jobs,
     nodes,
     queue_rules,
@@ -87,7 +88,7 @@ def diagnose_server(spec: Spec, deployment: InspectedServer) -> Diagnoses:
     activity = queue_rules.attach_rules(deployment.activity, expectations.parse(spec.expect))
     diagnoses = (
         *doctor_server.diagnose_files(deployment.files, facts.commands),
-        *doctor_server.diagnose_short_writes(facts, deployment.files, deployment.log),
+        *disk_writes.diagnose_short_writes(facts, deployment.files, deployment.log),
         *doctor_server.diagnose_running(spec, facts, activity),
     )
     unavailable = (
@@ -168,7 +169,7 @@ def _iter_findings(spec: Spec, deployment: DeploymentFacts) -> Iterator[Diagnosi
     yield from companions.diagnose(spec, deployment)
     yield from doctor_server.diagnose_in_cluster(deployment)
     if isinstance(deployment.server, ServerFacts):
-        yield from doctor_server.diagnose_short_writes(
+        yield from disk_writes.diagnose_short_writes(
             deployment.server, FILES_IN_POD, deployment.log
         )
         yield from doctor_server.diagnose_running(spec, deployment.server, deployment.activity)

@@ -12,7 +12,7 @@ from sturdis.access.redis import rewrite as redis_rewrite
 from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.health.doctor.outline import PlanSummary
-from sturdis.health.doctor.rules import server as doctor_server
+from sturdis.health.doctor.rules import disk_writes
 from sturdis.health.verify import own_keys
 from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
 from sturdis.model import replies, servers, slots
@@ -282,7 +282,7 @@ class HealTarget:
                 WriteState.MISCONF if AOF_MISCONF_PATTERN.match(reply.text) else WriteState.OTHER
             )
         is_on = info.get("aof_enabled") == "1"
-        may_have_zeros = doctor_server.is_aof_corruption_likely(info)
+        may_have_zeros = disk_writes.is_aof_corruption_likely(info)
         return WriteProbeResult(
             target=self.target,
             state=state,
