@@ -7,7 +7,7 @@ import pytest
 
 from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.doctor.diagnoses import result_to_dict
-from sturdis.health.doctor.observe.queues import DEFAULT_CHECK_BUDGET
+from sturdis.health.doctor.observe.key_check import DEFAULT_CHECK_BUDGET
 from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.run import doctor
 from sturdis.health.doctor.selection import filter_by_queues

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import QueueSample
-from sturdis.health.doctor.observe import backlog, queues
+from sturdis.health.doctor.observe import backlog, key_check, queues
 from sturdis.health.doctor.observe.server import sample_server
 from sturdis.model import address
 from sturdis.model.spec import Spec
@@ -60,7 +60,7 @@ def test_finds_all_orphaned_jobs_among_cache_keys(server):
         server.call("HSET", f"bull:mails:{job}", "timestamp", 1_700_000_000_000)
     server.call("EVAL", "for n = 1, 60000 do redis.call('SET', 'cache:' .. n, n) end", 0)
     with connect(server) as conn:
-        check, _memory = queues.check_sample(conn, queues.search(conn))
+        check, _memory = key_check.check_sample(conn, queues.search(conn))
     counts = {problem.ids[1]: problem.count for problem in check.problems}
     assert counts["jobs.orphaned"] == 50
 

@@ -15,7 +15,7 @@ from sturdis.data.archive.keys import using_keys
 from sturdis.data.archive.status import count_archivers
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore.queues.from_stream import wait_for_archiver
-from sturdis.health.doctor.observe.queues import MAX_SMALL_SERVER_KEYS
+from sturdis.health.doctor.observe.key_check import MAX_SMALL_SERVER_KEYS
 from sturdis.health.watch.history import HOUR
 from sturdis.health.watch.notify.message import AlertMessage
 from sturdis.health.watch.notify.silence import request_silence

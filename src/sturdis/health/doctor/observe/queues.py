@@ -21,11 +21,9 @@ from sturdis.access.redis.client import (
 )
 from sturdis.access.redis.interleaving import map_interleaved, read_batches, read_both
 from sturdis.access.redis.work_clock import get_work_time
-from sturdis.errors import OutputError
 from sturdis.health.doctor.facts import (
     OVERDUE_SECONDS,
     FailureStats,
-    KeyCheck,
     QueueSample,
     QueueSamples,
     StuckQueueTimes,
@@ -34,8 +32,6 @@ from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.history import PTTL_KEY_MISSING as PTTL_KEY_MISSING  # noqa: PLC0414  released here
 from sturdis.health.doctor.observe.history import parse_pttl
 from sturdis.health.doctor.observe.outcomes import BullEventListener, add_outcomes
-from sturdis.health.doctor.observe.routine import DoctorSession
-from sturdis.health.doctor.observe.shared_server import complete_check
 from sturdis.health.doctor.rules.advice import join_sentences
 from sturdis.model import providers
 from sturdis.model.bullmq import identity, keys
@@ -44,14 +40,11 @@ from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.keys import STATES, HighestJobIds, is_marker
 from sturdis.model.bullmq.queues import (
     FINISHED_STATES,
-    MemoryShare,
     Queue,
     QueueSnapshot,
     count_unfinished,
 )
-from sturdis.model.facts import Unavailable
 from sturdis.model.replies import Command, Reply, as_int, as_text, decode_strings
-from sturdis.queues.check.run import CheckBudget, can_measure_memory, check
 from sturdis.text.units import format_list
 
 SEARCH_SECONDS = 5.0
@@ -97,22 +90,6 @@ FINISHED_SAMPLE_SIZE = 10
 COMPARISONS = 2_000_000
 """Unused. Kept for backward compatibility, as are `LISTS` and `SORTED`."""
 
-DEFAULT_CHECK_BUDGET = CheckBudget(seconds=6, keys=25_000)
-"""Time and key limits for running `queues check` as part of `doctor`."""
-
-SMALL_SERVER_CHECK_BUDGET = replace(DEFAULT_CHECK_BUDGET, seconds=20)
-"""Small servers get more time, so that idle queues are checked even on a slow machine."""
-
-WATCH_CHECK_BUDGET = CheckBudget(seconds=3, keys=500, first_pages=True)
-"""The reduced budget used when `watch` runs `queues check` periodically."""
-
-MAX_SMALL_SERVER_KEYS = 5_000
-"""Maximum key count at which all keys are checked instead of a sample."""
-
-FULL_CHECK_BUDGET = CheckBudget(seconds=15)
-
-METERED_CHECK_BUDGET = CheckBudget(seconds=3, keys=200, first_pages=True)
-
 OVERDUE_MS = OVERDUE_SECONDS * 1000
 
 LISTS = ("wait", "paused", "active")
@@ -149,81 +126,6 @@ def search(
 def find_queues(link: RedisConnection) -> list[FoundQueues]:
     """Return the queues found in each database, without coverage information."""
     return list(search(link).databases)
-
-
-def check_sample(
-    link: RedisConnection,
-    found: QueueSearchResult,
-    names: Collection[Queue] | None = None,
-    routine: DoctorSession | None = None,
-) -> tuple[KeyCheck | Unavailable, Sequence[MemoryShare] | Unavailable]:
-    """Run `queues check` on a sample of keys and measure memory usage.
-
-    If `names` is given, only those queues are checked, and `watch` reuses its memory figures.
-    """
-    cache = routine.known.get_node_cache(link) if routine and routine.known else None
-    shares = cache.shares if cache else ()
-    if names is not None and not names:
-        return KeyCheck(gaps=["no keys were checked"]), shares
-    is_measured = names is None and can_measure_memory(link)
-    is_small = found.coverage.keys <= MAX_SMALL_SERVER_KEYS
-    budget = SMALL_SERVER_CHECK_BUDGET if is_small else DEFAULT_CHECK_BUDGET
-    if routine and routine.repeats:
-        budget = (
-            replace(WATCH_CHECK_BUDGET, keys=DEFAULT_CHECK_BUDGET.keys)
-            if is_small
-            else WATCH_CHECK_BUDGET
-        )
-    if routine and (routine.checks_all_keys or (names and not routine.repeats)):
-        budget = FULL_CHECK_BUDGET
-    if providers.is_billed_per_command(link.address):
-        budget = METERED_CHECK_BUDGET
-    try:
-        report = check(
-            link, budget, [*(names or ())], found=found, one_node=True, measure=is_measured
-        )
-        if budget is DEFAULT_CHECK_BUDGET:
-            report = complete_check(link, found, budget, report)
-    except (RefusedError, OutputError) as error:
-        unavailable = Unavailable(error.what if isinstance(error, OutputError) else str(error))
-        return unavailable, unavailable
-    gaps = [gap for gap in report.gaps if gap not in found.coverage.gaps]
-    if names is None:
-        shares = report.shares if is_measured else Unavailable("MEMORY USAGE is refused")
-    elif not (routine and routine.repeats):
-        shares = _sample_memory(link, found)
-    if cache:
-        cache.shares = shares
-    complete = {*report.complete}
-    examined = {*report.examined}
-    key_check = KeyCheck(
-        problems=report.problems,
-        gaps=gaps,
-        examined=report.examined,
-        sampled=[queue for queue in report.examined if queue not in complete],
-        skipped=[queue for queue in report.partial if queue not in examined],
-        displaced=[
-            queue
-            for queue in report.queues
-            if queue not in examined and queue not in report.partial
-        ],
-    )
-    return key_check, shares
-
-
-def _sample_memory(
-    link: RedisConnection, found: QueueSearchResult
-) -> Sequence[MemoryShare] | Unavailable:
-    """Estimate the memory of all queues, since full memory also stops the selected ones."""
-    if not can_measure_memory(link):
-        return Unavailable("MEMORY USAGE is refused")
-    keys = providers.sample_size(link.address, KEY_SAMPLE_SIZE)
-    try:
-        return check(
-            link, replace(WATCH_CHECK_BUDGET, keys=keys), found=found, one_node=True, measure=True
-        ).shares
-    except (RefusedError, OutputError) as error:
-        return Unavailable(error.what if isinstance(error, OutputError) else str(error))
 
 
 def describe_skipped(

@@ -30,6 +30,7 @@ from sturdis.health.doctor.facts import (
 )
 from sturdis.health.doctor.observe import activity as observe_activity
 from sturdis.health.doctor.observe import files as observe_files
+from sturdis.health.doctor.observe import key_check
 from sturdis.health.doctor.observe import queues as observe_queues
 from sturdis.health.doctor.observe.job_sizes import add_job_sizes
 from sturdis.health.doctor.observe.replicas import ReplicaSampler
@@ -87,7 +88,7 @@ def sample_server(
     routine = routine or DoctorSession(repeats=False)
     life_seconds = MAX_CONNECTION_SECONDS + MAX_NETWORK_SECONDS
     if not routine.repeats:  # a single run may check keys for longer
-        life_seconds += observe_queues.SMALL_SERVER_CHECK_BUDGET.seconds
+        life_seconds += key_check.SMALL_SERVER_CHECK_BUDGET.seconds
     try:
         with RedisConnection(address, life_seconds=life_seconds) as link:
             activity = _sample_activity(link, _SampleInterval(link, seconds, turns), routine)
@@ -120,7 +121,7 @@ def _sample_queues(
     names = scope.queues if scope and search.is_glance else None
     if routine.queue_names:
         names = routine.select_named_queues(search.queues)
-    check, memory = observe_queues.check_sample(link, search, names, routine)
+    check, memory = key_check.check_sample(link, search, names, routine)
     queues = client.call_or_unavailable(
         lambda: observe_queues.sample_selected_queues(
             link, search, names, interval.wait, repeats=repeats
