@@ -211,7 +211,7 @@ NOT_STORED = {
     "requests to Kubernetes, Redis or a child process": """
         access.kubernetes.api access.kubernetes.credentials access.kubernetes.session
         access.bullmq.restore.destination cli.protect.backup cli.protect.backup_child
-        data.restore.maintenance drill.load.process health.verify.redis_target queues.board""",
+        data.restore.maintenance drill.load.process health.verify.write_tests queues.board""",
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract
         data.archive.stores.caching_store data.archive.stores.store

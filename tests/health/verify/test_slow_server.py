@@ -3,7 +3,7 @@
 import pytest
 
 from sturdis.access.redis.client import RedisConnection
-from sturdis.health.verify.redis_target import probe_features
+from sturdis.health.verify.write_tests import probe_features
 from sturdis.model.address import Address
 from sturdis.model.facts import Unavailable
 from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, TcpProxy, start_server, wait_until
