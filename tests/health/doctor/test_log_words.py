@@ -2,17 +2,15 @@
 
 import pytest
 
-from sturdis.access.kubernetes import pod_problems
+from sturdis.access.kubernetes import crash_logs
 
 pytestmark = pytest.mark.pure
 
 
-@pytest.mark.parametrize(
-    "words", [pattern for pattern, _meaning in pod_problems.KNOWN_LOG_PATTERNS]
-)
+@pytest.mark.parametrize("words", [pattern for pattern, _meaning in crash_logs.KNOWN_LOG_PATTERNS])
 def test_known_log_lines_get_advice(words):
     sample = _make_sample_line(words)
-    meaning = pod_problems.diagnose_log(f"1:M * Server initialized\n{sample}\n")
+    meaning = crash_logs.diagnose_log(f"1:M * Server initialized\n{sample}\n")
     assert meaning is not None
     assert meaning.do
 
@@ -23,4 +21,4 @@ def _make_sample_line(pattern: str) -> str:
 
 
 def test_unknown_log_lines_are_quoted_without_a_guess():
-    assert pod_problems.diagnose_log("all is well\n") is None
+    assert crash_logs.diagnose_log("all is well\n") is None
