@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.model import servers
+from sturdis.model import server_bugs, servers
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.spec import DEFAULT_IMAGES
 
@@ -24,7 +24,9 @@ VERSIONS = st.tuples(st.integers(6, 11), st.integers(0, 4), st.integers(0, 20))
     ],
 )
 def test_bug_table_matches_measured_versions(product, version, references):
-    assert {defect.reference for defect in servers.find_known_bugs(product, version)} == references
+    assert {
+        defect.reference for defect in server_bugs.find_known_bugs(product, version)
+    } == references
 
 
 @pytest.mark.parametrize(
@@ -48,22 +50,22 @@ def test_bug_table_matches_measured_versions(product, version, references):
 )
 def test_version_has_its_unpatched_vulnerabilities(product, version, names):
     release = servers.ServerVersion(product, version)
-    assert {item.name for item in servers.find_vulnerabilities(release)} == names
+    assert {item.name for item in server_bugs.find_vulnerabilities(release)} == names
 
 
 @pytest.mark.parametrize("image", DEFAULT_IMAGES.values())
 def test_no_default_image_has_a_known_vulnerability(image):
     server = servers.parse_server_image(image)
     assert server is not None
-    assert not servers.find_vulnerabilities(server)
-    judged = {line for item in servers.VULNERABILITIES for line in item.fixed}
+    assert not server_bugs.find_vulnerabilities(server)
+    judged = {line for item in server_bugs.VULNERABILITIES for line in item.fixed}
     assert server.version[:2] in judged, "its line is in the table"
 
 
 @given(product=st.sampled_from(["redis", "valkey"]), version=VERSIONS)
 def test_bug_applies_from_first_version_until_fixed(product, version):
-    defects = servers.find_known_bugs(product, version)
-    for defect in servers.KNOWN_BUGS:
+    defects = server_bugs.find_known_bugs(product, version)
+    for defect in server_bugs.KNOWN_BUGS:
         before = version < defect.first or defect.product != product
         after = defect.fixed is not None and version >= defect.fixed
         assert (defect in defects) == (not before and not after)
@@ -93,7 +95,7 @@ def test_recognizes_bullmq_versions_that_stall_workers(release, reference):
 
 
 def test_every_known_bug_has_advice_and_source():
-    for defect in servers.KNOWN_BUGS:
+    for defect in server_bugs.KNOWN_BUGS:
         assert defect.what
         assert defect.do
         assert "#" in defect.reference

@@ -5,7 +5,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from sturdis.model import servers
+from sturdis.model import server_bugs, servers
 from sturdis.model.report import Verdict
 from sturdis.model.servers import ServerVersion
 from sturdis.model.spec import DEFAULT_IMAGES
@@ -51,10 +51,10 @@ def test_tested_releases_are_exactly_those_of_the_matrix():
 
 
 def test_version_tables_contain_only_known_series():
-    named = [(item.product, line) for item in servers.VULNERABILITIES for line in item.fixed]
+    named = [(item.product, line) for item in server_bugs.VULNERABILITIES for line in item.fixed]
     named += [
         (product, version[:2])
-        for product, all_ in servers.RECOMMENDED_VERSIONS.items()
+        for product, all_ in server_bugs.RECOMMENDED_VERSIONS.items()
         for version in all_
     ]
     named += [
@@ -91,14 +91,14 @@ def test_advises_a_single_compatible_upgrade():
     for release in RELEASES:
         upgrades = get_advised_upgrades(release)
         assert len(upgrades) <= 1, release
-        assert upgrades or not servers.find_vulnerabilities(release), release
+        assert upgrades or not server_bugs.find_vulnerabilities(release), release
         for upgrade in upgrades:
             assert servers.can_read(upgrade, release), release
             assert not get_advised_upgrades(upgrade), release
 
 
 def test_every_recommended_release_that_sturdis_can_start_passes():
-    for product, versions in servers.RECOMMENDED_VERSIONS.items():
+    for product, versions in server_bugs.RECOMMENDED_VERSIONS.items():
         for release in (ServerVersion(product, version) for version in versions):
             verdicts = {result.verdict for result in check_version(release)}
             assert verdicts == {Verdict.PASS} or release.is_too_old, release

@@ -11,7 +11,7 @@ import pytest
 from sturdis.access.bullmq import bullmq_job
 from sturdis.access.local import binaries
 from sturdis.access.redis.client import RedisConnection
-from sturdis.model import servers
+from sturdis.model import server_bugs
 from sturdis.model.address import Address
 from sturdis.model.facts import RefusedAttempt
 from tests.support.healthy_facts import USUAL_CHECKS
@@ -27,7 +27,9 @@ def test_running_local_server_is_found_and_passes(server):
     assert status == 0
     assert len(results) == USUAL_CHECKS
     release = binaries.inspect(up.ready["server_path"]).release
-    assert (results.pop("server.defects") == "warn") == bool(servers.find_vulnerabilities(release))
+    assert (results.pop("server.defects") == "warn") == bool(
+        server_bugs.find_vulnerabilities(release)
+    )
     visible_verdicts = {
         verdict for check, verdict in results.items() if check not in UNAVAILABLE_CHECKS
     }

@@ -32,7 +32,7 @@ from sturdis.health.verify.checks.settings import (
     suggest_maxmemory,
     suggest_setting_change,
 )
-from sturdis.model import servers
+from sturdis.model import server_bugs, servers
 from sturdis.model.facts import NotVisible, ServerFacts
 from sturdis.model.render import redis_conf, workload
 from sturdis.model.render.redis_conf import ServerSetup
@@ -99,7 +99,7 @@ def _suggest_supported_version(facts: ServerFacts, release: ServerVersion) -> St
 
 
 def _describe_upgrade(release: ServerVersion) -> str:
-    upgrade = servers.find_recommended_upgrade(release)
+    upgrade = server_bugs.find_recommended_upgrade(release)
     return "upgrade the server" if upgrade is None else _describe_switch(upgrade)
 
 
@@ -109,7 +109,7 @@ def _describe_switch(release: ServerVersion) -> str:
     return f"switch to {release} or a later {major}.{minor}.x version"
 
 
-def _is_prevented(bug: servers.ServerBug, facts: ServerFacts) -> bool:
+def _is_prevented(bug: server_bugs.ServerBug, facts: ServerFacts) -> bool:
     is_protected_pod = facts.cluster is not None and workload.has_aof_preload_step(
         facts.cluster.pod
     )
@@ -127,8 +127,8 @@ def _check_known_bugs(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if not release.is_known:
         advice = _suggest_supported_version(facts, release)
         return unknown_result(f"Sturdis has no list of known bugs for {release}", advice)
-    bugs = servers.find_known_bugs(release.product, release.version)
-    vulnerabilities = servers.find_vulnerabilities(release)
+    bugs = server_bugs.find_known_bugs(release.product, release.version)
+    vulnerabilities = server_bugs.find_vulnerabilities(release)
     data_loss_bugs = [bug for bug in bugs if bug.costs_jobs and not _is_prevented(bug, facts)]
     if not data_loss_bugs and not vulnerabilities:
         return pass_result(_list_bugs(bugs, facts) or "no known bugs")
@@ -153,7 +153,9 @@ def _describe_newer_version(release: ServerVersion, facts: ServerFacts) -> str:
     last_listed = f"{release.product} {major}.{minor}"
     summary = f"{release} is newer than the list of known bugs, which ends at {last_listed}"
     open_bugs = [
-        bug for bug in servers.find_known_bugs(release.product, release.version) if bug.costs_jobs
+        bug
+        for bug in server_bugs.find_known_bugs(release.product, release.version)
+        if bug.costs_jobs
     ]
     if open_bugs:
         summary += f". Not fixed in {last_listed}: {_list_bugs(open_bugs, facts)}"
@@ -161,23 +163,25 @@ def _describe_newer_version(release: ServerVersion, facts: ServerFacts) -> str:
 
 
 def _suggest_bug_fix(
-    facts: ServerFacts, release: ServerVersion, data_loss_bugs: list[servers.ServerBug]
+    facts: ServerFacts, release: ServerVersion, data_loss_bugs: list[server_bugs.ServerBug]
 ) -> Step:
     """Return advice on fixing a version's vulnerabilities and data-loss bugs."""
-    is_vulnerable = bool(servers.find_vulnerabilities(release))
+    is_vulnerable = bool(server_bugs.find_vulnerabilities(release))
     if not data_loss_bugs or facts.slots is not None:
         upgrades = [_describe_upgrade(release)] if is_vulnerable else []
         return add_restart_warning(
             facts, ", and ".join(upgrades + ([ADD_REPLICAS_ADVICE] if data_loss_bugs else []))
         )
     upgrade = (
-        servers.find_recommended_upgrade(release) if is_vulnerable or release.is_too_old else None
+        server_bugs.find_recommended_upgrade(release)
+        if is_vulnerable or release.is_too_old
+        else None
     )
     workaround = f"{data_loss_bugs[0].do} with {upgrade or release}"
     # The first version with the fix lacks later security fixes.
     fixed_version = (
-        servers.find_recommended_upgrade(servers.TORN_WRITE_FIX_VERSION)
-        or servers.TORN_WRITE_FIX_VERSION
+        server_bugs.find_recommended_upgrade(server_bugs.TORN_WRITE_FIX_VERSION)
+        or server_bugs.TORN_WRITE_FIX_VERSION
     )
     # Switching product or deployment changes the data directory, so the AOF may be left behind.
     if servers.can_read(fixed_version, release):
@@ -203,12 +207,12 @@ def _check_other_product_bugs(name: str) -> CheckResult:
     )
 
 
-def _list_bugs(bugs: Sequence[servers.ServerBug], facts: ServerFacts) -> str:
+def _list_bugs(bugs: Sequence[server_bugs.ServerBug], facts: ServerFacts) -> str:
     first, *others = [_describe_bug(bug, facts) for bug in bugs] or [""]
     return ". ".join((first, *map(capitalize, others)))
 
 
-def _describe_bug(bug: servers.ServerBug, facts: ServerFacts) -> str:
+def _describe_bug(bug: server_bugs.ServerBug, facts: ServerFacts) -> str:
     prevented = " (prevented by the startup AOF check)" if _is_prevented(bug, facts) else ""
     return f"{bug.what} [{bug.reference}]{prevented}"
 
