@@ -117,7 +117,9 @@ RENAMED_METHODS = {
         }
     },
     "cli.queues.changes": {"ChangeOptions": {"file": "get_export_path"}},
-    "cli.queues.jobs": {"SearchOptions": {"is_narrow": "has_filters", "search": "to_search"}},
+    "cli.queues.job_filters": {
+        "SearchOptions": {"is_narrow": "has_filters", "search": "to_search"}
+    },
     "cli.queues.options": {
         "ServerOptions": {
             "anywhere": "resolve_target",
