@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from sturdis.access.kubernetes.pod_problems import DeploymentState
-from sturdis.deploy.grow import plan
+from sturdis.deploy.grow import plan, resize_status
 from sturdis.model.manifests import Manifest
 from tests.support.cluster_objects import COMMANDS
 from tests.support.growing import DESIRED_SPEC, GI, SMALL, SimulatedCluster, event
@@ -33,7 +33,7 @@ def make_condition(kind: str, message: str = "") -> dict[str, Any]:
     ],
 )
 def test_reports_the_current_stage(status, stage):
-    assert stage in plan.describe_resize_progress(
+    assert stage in resize_status.describe_resize_progress(
         DeploymentState(claim=make_claim(**status)), 20 * GI
     )
 
@@ -56,7 +56,7 @@ def test_reports_the_current_stage(status, stage):
 def test_reports_the_original_resize_error(status, events, words):
     pod = SimulatedCluster(SMALL, "10Gi").facts.pod
     scene = DeploymentState(pod=pod, claim=make_claim(**status), events=events)
-    (trouble,) = plan.find_resize_problems(scene, COMMANDS)
+    (trouble,) = resize_status.find_resize_problems(scene, COMMANDS)
     assert words in trouble.why
     assert trouble.do
 
@@ -65,13 +65,13 @@ def test_reports_the_original_resize_error(status, events, words):
 def test_suggests_restarting_the_pod_of_this_deployment(name):
     pod = {"metadata": {"name": name, "uid": "uid-of-pod"}}
     scene = DeploymentState(pod=pod, claim=make_claim(**make_condition("FileSystemResizePending")))
-    (trouble,) = plan.find_resize_problems(scene, COMMANDS)
+    (trouble,) = resize_status.find_resize_problems(scene, COMMANDS)
     assert trouble.do.endswith(f"delete pod {name}")
 
 
 def test_resize_in_progress_is_not_a_problem():
     scene = DeploymentState(claim=make_claim(**make_condition("Resizing")))
-    assert plan.find_resize_problems(scene, COMMANDS) == ()
+    assert resize_status.find_resize_problems(scene, COMMANDS) == ()
 
 
 def test_pending_file_system_resize_counts_as_done_only_without_a_pod():

@@ -15,7 +15,7 @@ from sturdis.access.kubernetes.rbac import Permission
 from sturdis.deploy.apply import deployment
 from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.apply.plan import ApplyStep, ClusterWriter, execute
-from sturdis.deploy.grow import plan
+from sturdis.deploy.grow import plan, resize_status
 from sturdis.deploy.grow.plan import GrowPlan
 from sturdis.errors import ClusterError
 from sturdis.model import spec as specs
@@ -188,10 +188,10 @@ def _wait_for_resize(
     commands = growth.commands
     state = watch.wait(
         live.scenes(seconds),
-        lambda state: plan.has_reached_size(state, size),
+        lambda state: resize_status.has_reached_size(state, size),
         lambda state: (
-            plan.describe_resize_progress(state, size),
-            plan.find_resize_problems(state, commands),
+            resize_status.describe_resize_progress(state, size),
+            resize_status.find_resize_problems(state, commands),
         ),
         waiting,
     )
@@ -210,7 +210,7 @@ def _wait_for_adoption(
 ) -> Manifest | None:
     """Wait until the new StatefulSet owns the pod, and return that pod."""
     for state in live.scenes(ADOPTION_TIMEOUT_SECONDS):
-        if plan.is_pod_adopted(state):
+        if resize_status.is_pod_adopted(state):
             return state.pod
     raise ClusterError(
         "cluster.not_serving",
