@@ -5,7 +5,10 @@ import random
 
 import pytest
 
+from sturdis.deploy.gitops import handwritten
 from sturdis.deploy.gitops.run import render
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.spec import Spec
 from tests.support.running import sturdis
 
 ROOT = "apps/infrastructure/redis"
@@ -56,3 +59,33 @@ def test_existing_application_needs_confirmation_but_other_files_do_not(home):
     assert sturdis("render", "--yes").returncode == 0
     (home / ROOT / "rendered.sha256").unlink()
     assert render(home).problems == ()
+
+
+def test_finds_the_objects_in_a_list_that_kubectl_has_exported(tmp_path):
+    items = [make_manifest("StatefulSet"), make_manifest("PersistentVolumeClaim", "jobs")]
+    write(tmp_path, f"{ROOT}/all.yaml", {"apiVersion": "v1", "kind": "List", "items": items})
+    (tmp_path / "sturdis.yaml").write_text(SPEC)
+
+    (problem,) = render(tmp_path, spec_file=tmp_path / "sturdis.yaml").problems
+
+    assert "annotate --overwrite persistentvolumeclaim/jobs" in problem
+
+
+def test_finds_a_stateful_set_after_a_document_that_only_kubectl_can_load():
+    text = "kind: ConfigMap\ndata: {separator: =}\n---\n" + json.dumps(make_manifest("StatefulSet"))
+
+    (problem,) = handwritten.find_problems(Spec(), [text], DEFAULT_COMMANDS)
+
+    assert "--cascade=orphan" in problem
+
+
+def test_finds_a_stateful_set_after_its_namesake_in_another_namespace():
+    spec = Spec()
+    text = "---\n".join(
+        f"kind: StatefulSet\nmetadata: {{name: {spec.name}, namespace: {namespace}}}\n"
+        for namespace in ("other", spec.namespace)
+    )
+
+    (problem,) = handwritten.find_problems(spec, [], DEFAULT_COMMANDS, {"all.yaml": text})
+
+    assert problem.startswith("all.yaml contains a deployment")

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 import yaml
+from yaml.constructor import SafeConstructor
 
 from sturdis.access.kubernetes import pruning
 from sturdis.deploy.gitops import previous_render, tree
@@ -70,7 +71,7 @@ def find_problems(
 
 def check_application(spec: Spec, texts: Iterable[str], repo_url: str) -> Iterator[str]:
     """Yield a problem if the rendered Application lacks settings of a handwritten one."""
-    application = _find_namesake(spec, texts, "Application")
+    application = next(_iter_namesakes(spec, texts, "Application"), None)
     if not application:
         return
     changes = []
@@ -100,17 +101,16 @@ def _find_other_locations(spec: Spec, files: Mapping[str, str]) -> Iterator[str]
             case {"spec": {"destination": {"namespace": spec.namespace}}}:
                 namespaces.append(None)  # an Application supplies it
     for path, text in files.items():
-        namesake = _find_namesake(spec, [text], "StatefulSet")
-        if namesake and namesake["metadata"].get("namespace") in namespaces:
+        namesakes = _iter_namesakes(spec, [text], "StatefulSet")
+        if any(item["metadata"].get("namespace") in namespaces for item in namesakes):
             yield path
 
 
-def _find_namesake(spec: Spec, texts: Iterable[str], kind: str) -> Manifest | None:
-    """Return a handwritten object that has the deployment's name."""
+def _iter_namesakes(spec: Spec, texts: Iterable[str], kind: str) -> Iterator[Manifest]:
+    """Yield the handwritten objects that have the deployment's name."""
     for item in _parse_objects(texts):
         if (item["kind"], item["metadata"]["name"]) == (kind, spec.name) and not _is_rendered(item):
-            return item
-    return None
+            yield item
 
 
 def _is_rendered(manifest: Manifest) -> bool:
@@ -122,7 +122,20 @@ def _parse_objects(texts: Iterable[str]) -> Iterator[Manifest]:
     """Yield the objects in YAML files, skipping kustomizations, JSON patches and templates."""
     for text in texts:
         with suppress(*previous_render.PARSE_ERRORS):
-            for document in yaml.load_all(text, Loader=tree.YAML_LOADER):
-                match document:
-                    case {"kind": str(), "metadata": {"name": str()}}:
-                        yield document
+            for node in yaml.compose_all(text, Loader=tree.YAML_LOADER):
+                # PyYAML rejects some values that kubectl accepts, such as a bare `=`.
+                with suppress(*previous_render.PARSE_ERRORS):
+                    yield from _iter_objects(SafeConstructor().construct_document(node))
+
+
+def _iter_objects(document: object) -> Iterator[Manifest]:
+    """Yield a document's object, or the items of a list such as `kubectl get -o yaml` prints."""
+    match document:
+        case {"kind": str(kind), "items": list(items)} if kind.endswith("List"):
+            candidates = items
+        case _:
+            candidates = [document]
+    for candidate in candidates:
+        match candidate:
+            case {"kind": str(), "metadata": {"name": str()}}:
+                yield candidate
