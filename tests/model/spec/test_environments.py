@@ -241,6 +241,12 @@ environments:
     )
 
 
+def test_output_quotes_a_capitalized_key_that_yaml_reads_as_a_boolean():
+    file = read('environments: {prod: {labels: {"NO": oslo}}}')
+    reparsed = read(show.render_annotated_yaml(file))
+    assert reparsed.environments["prod"].spec.labels == {"NO": "oslo"}
+
+
 MEMORY = {"limit": st.sampled_from(["64Mi", "1.5G", 1 << 30, "1e9", "+2Gi", "2.Gi"])}
 SECTIONS = {
     "memory": st.fixed_dictionaries({}, optional=MEMORY),

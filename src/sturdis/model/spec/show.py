@@ -82,7 +82,8 @@ def _render_tree(tree: ConfigTree, indent: str) -> Iterator[str]:
 
 def _needs_quotes(key: str) -> bool:
     """Return whether a key such as `on` or `1e3` must be quoted to parse as a string."""
-    return not key.isalpha() or key in ("y", "n", "yes", "no", "on", "off", "true", "false", "null")
+    keywords = ("y", "n", "yes", "no", "on", "off", "true", "false", "null")
+    return not key.isalpha() or key.lower() in keywords
 
 
 def _format_value(value: Any) -> str:
