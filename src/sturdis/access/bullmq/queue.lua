@@ -113,6 +113,7 @@ local function waiting_list()
     return base .. "wait", not concurrency or call("LLEN", base .. "active") < concurrency
   end
   local is_old = not has("pause_in_place") or call("TYPE", base .. "paused").ok == "list"
+    or version == 0 and call("EXISTS", base .. "wait") == 0  -- every version resumes from `paused`
   return base .. (is_old and "paused" or "wait"), false
 end
 
