@@ -67,6 +67,7 @@ def _status_to_dict(status: "LocalServerStatus") -> dict[str, object]:
         "data": status.at.data,
         "metrics": status.at.metrics_url,
         "trouble": status.trouble or None,
+        "needs_password": status.needs_password,
         "seconds": status.seconds,
         "used_memory": status.memory,
         "maxmemory": status.limit,
@@ -74,9 +75,20 @@ def _status_to_dict(status: "LocalServerStatus") -> dict[str, object]:
     }
 
 
-def _format_status(status: "LocalServerStatus") -> str:
+def _describe_health(status: "LocalServerStatus") -> list[tuple[str, str]]:
+    from sturdis.model.address import PASSWORD_ENV_VAR
     from sturdis.text.units import format_duration, human_bytes
 
+    if status.needs_password:
+        return [("Password", f"required. Set {PASSWORD_ENV_VAR} to see uptime and memory usage")]
+    return [
+        ("Ping", colorize("PONG", "green")),
+        ("Uptime", format_duration(status.seconds)),
+        ("Memory", f"{human_bytes(status.memory)} of {human_bytes(status.limit)}"),
+    ]
+
+
+def _format_status(status: "LocalServerStatus") -> str:
     server = status.at
     members = _read_member_status(status)
     if status.trouble:
@@ -85,11 +97,7 @@ def _format_status(status: "LocalServerStatus") -> str:
     else:
         color = "yellow" if members["stopped"] else "green"
         headline = screen.format_headline(f"Redis is running at {server.url}", color)
-        health = [
-            ("Ping", colorize("PONG", "green")),
-            ("Uptime", format_duration(status.seconds)),
-            ("Memory", f"{human_bytes(status.memory)} of {human_bytes(status.limit)}"),
-        ]
+        health = _describe_health(status)
     facts = [
         *health,
         ("Server", server.server),

@@ -44,6 +44,22 @@ def test_background_server_is_found_and_stopped(tmp_path):
     assert sturdis("down", env=environ).stdout == "No local server is running\n"
 
 
+@pytest.mark.slow
+def test_status_reports_a_server_with_a_password_as_running(tmp_path):
+    (tmp_path / "password").write_text("secret")
+    options = ("--server", "embedded", "--password-file", str(tmp_path / "password"))
+    assert sturdis("up", "-d", *FREE, "--data", str(tmp_path / "data"), *options).returncode == 0
+    try:
+        anonymous = sturdis("status")
+        logged_in = sturdis("status", env={**os.environ, "REDISCLI_AUTH": "secret"})
+    finally:
+        sturdis("down")
+
+    assert anonymous.returncode == 0
+    assert "Set REDISCLI_AUTH" in anonymous.stdout
+    assert "Uptime" in logged_in.stdout
+
+
 def start_and_stop(*words):
     result = sturdis("up", "-d", *FREE, "--server", "embedded", *words)
     assert sturdis("down").returncode == 0

@@ -211,6 +211,8 @@ class LocalServerStatus(Struct, frozen=True):
     """Memory usage in bytes."""
     limit: int = 0
     """The server's maxmemory in bytes."""
+    needs_password: bool = False
+    """Whether the server responded only by asking for its password, so the figures are unknown."""
 
 
 def list_statuses() -> list[LocalServerStatus]:
@@ -223,6 +225,8 @@ def _query_status(server: LocalServerInfo) -> LocalServerStatus:
         with at_address(server.url).link() as conn:
             info = client.info(conn)
     except SturdisError as error:
+        if error.code == "access.denied" and server.password_required:
+            return LocalServerStatus(server, needs_password=True)
         return LocalServerStatus(server, f"{error.what}: {error.why}")
     if not isinstance(info, dict):
         return LocalServerStatus(server, "the server rejected the INFO command")
