@@ -2,6 +2,7 @@
 
 import json
 import random
+import subprocess
 
 import pytest
 
@@ -89,3 +90,29 @@ def test_finds_a_stateful_set_after_its_namesake_in_another_namespace():
     (problem,) = handwritten.find_problems(spec, [], DEFAULT_COMMANDS, {"all.yaml": text})
 
     assert problem.startswith("all.yaml contains a deployment")
+
+
+@pytest.mark.parametrize("namespace", ["redis", "other"])
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        ("cache/kustomization.yaml", "namespace: NAMESPACE\nresources: [all.yaml]\n"),
+        (
+            "flux.yaml",
+            "apiVersion: kustomize.toolkit.fluxcd.io/v1\nspec: {targetNamespace: NAMESPACE}\n",
+        ),
+    ],
+    ids=["kustomize", "flux"],
+)
+def test_finds_a_stateful_set_whose_namespace_is_set_elsewhere(tmp_path, path, text, namespace):
+    write(tmp_path, "cache/all.yaml", make_manifest("StatefulSet"))
+    (tmp_path / path).write_text(text.replace("NAMESPACE", namespace))
+    (tmp_path / "sturdis.yaml").write_text(SPEC)
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    subprocess.run(["git", "add", "."], cwd=tmp_path, check=True)
+
+    problems = render(tmp_path, spec_file=tmp_path / "sturdis.yaml").problems
+
+    assert [problem.split()[0] for problem in problems] == (
+        ["cache/all.yaml"] if namespace == "redis" else []
+    )

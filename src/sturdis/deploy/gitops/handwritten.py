@@ -96,14 +96,24 @@ def check_application(spec: Spec, texts: Iterable[str], repo_url: str) -> Iterat
 def _find_other_locations(spec: Spec, files: Mapping[str, str]) -> Iterator[str]:
     """Yield the files that deploy a handwritten StatefulSet with this name and namespace."""
     namespaces: list[str | None] = [spec.namespace]
-    for item in _parse_objects(files.values()):
-        match item:
-            case {"spec": {"destination": {"namespace": spec.namespace}}}:
-                namespaces.append(None)  # an Application supplies it
+    if any(_assigns_namespace(item, spec) for item in _parse_documents(files.values())):
+        namespaces.append(None)
     for path, text in files.items():
         namesakes = _iter_namesakes(spec, [text], "StatefulSet")
         if any(item["metadata"].get("namespace") in namespaces for item in namesakes):
             yield path
+
+
+def _assigns_namespace(document: object, spec: Spec) -> bool:
+    """Return whether Argo CD, Flux or Kustomize puts objects into the deployment's namespace."""
+    match document:
+        case (
+            {"spec": {"destination": {"namespace": spec.namespace}}}
+            | {"spec": {"targetNamespace": spec.namespace}}
+            | {"namespace": spec.namespace}
+        ):
+            return True
+    return False
 
 
 def _iter_namesakes(spec: Spec, texts: Iterable[str], kind: str) -> Iterator[Manifest]:
@@ -120,22 +130,21 @@ def _is_rendered(manifest: Manifest) -> bool:
 
 def _parse_objects(texts: Iterable[str]) -> Iterator[Manifest]:
     """Yield the objects in YAML files, skipping kustomizations, JSON patches and templates."""
+    for document in _parse_documents(texts):
+        match document:
+            case {"kind": str(), "metadata": {"name": str()}}:
+                yield document
+
+
+def _parse_documents(texts: Iterable[str]) -> Iterator[object]:
+    """Yield the documents in YAML files, and the items of lists that kubectl has printed."""
     for text in texts:
         with suppress(*previous_render.PARSE_ERRORS):
             for node in yaml.compose_all(text, Loader=tree.YAML_LOADER):
                 # PyYAML rejects some values that kubectl accepts, such as a bare `=`.
                 with suppress(*previous_render.PARSE_ERRORS):
-                    yield from _iter_objects(SafeConstructor().construct_document(node))
-
-
-def _iter_objects(document: object) -> Iterator[Manifest]:
-    """Yield a document's object, or the items of a list such as `kubectl get -o yaml` prints."""
-    match document:
-        case {"kind": str(kind), "items": list(items)} if kind.endswith("List"):
-            candidates = items
-        case _:
-            candidates = [document]
-    for candidate in candidates:
-        match candidate:
-            case {"kind": str(), "metadata": {"name": str()}}:
-                yield candidate
+                    match SafeConstructor().construct_document(node):
+                        case {"kind": str(kind), "items": list(items)} if kind.endswith("List"):
+                            yield from items
+                        case document:
+                            yield document

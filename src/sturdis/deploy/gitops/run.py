@@ -152,7 +152,12 @@ def _read_tracked_manifests(folder: Path, name: str) -> Iterable[tuple[str, str]
     for path in paths:
         with suppress(OSError):
             text = "" if path.is_symlink() else path.read_text(errors="replace")
-            if (name in text and "StatefulSet" in text) or "argoproj.io" in text:
+            is_kustomization = path.stem == "kustomization" or "fluxcd.io" in text
+            if (
+                (name in text and "StatefulSet" in text)
+                or "argoproj.io" in text
+                or is_kustomization
+            ):
                 yield path.relative_to(folder.resolve()).as_posix(), text
 
 
