@@ -305,6 +305,14 @@ def test_records_that_were_written_twice_are_kept_once(server):
 
 
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
+def test_no_key_is_lost_if_half_of_the_file_was_written_twice(server):
+    data = bases.write(server).jobs
+    starts = sorted(start for start, _text in records(data).values())
+    twice = data[: starts[len(starts) // 2]] + data[starts[0] :]
+    assert records(twice).keys() == records(data).keys()
+
+
+@pytest.mark.parametrize("server", EMBEDDED_ONLY)
 def test_salvage_does_not_consume_trailing_commands(server):
     data = bases.write(server).jobs
     damaged = KINDS["a page of zeros"](data, make_rng(5)) + COMMANDS

@@ -16,7 +16,7 @@ _PARTITION_COUNT = 64
 """Number of hash partitions. Keys are compared one partition at a time to limit memory use."""
 
 _STALE_DUPLICATE_RATIO = 0.5
-"""Fraction of duplicate keys at which a run is considered stale."""
+"""A run is considered stale if other runs have this fraction of its keys."""
 
 
 def drop_duplicates(
@@ -36,7 +36,10 @@ def drop_duplicates(
     for run in sorted(runs, key=lambda run: (run.certain, run.end - run.start)):
         hashes = [_hash_key(run, record) for record in iter_key_records(data, run)]
         duplicates = [key for key in hashes if counts[key] > 1]
-        if len(duplicates) >= _STALE_DUPLICATE_RATIO * run.keys:
+        # If both copies are in this run, dropping the run would lose the key.
+        in_run = Counter(duplicates)
+        in_other_runs = sum(counts[key] > in_run[key] for key in duplicates)
+        if in_other_runs >= _STALE_DUPLICATE_RATIO * run.keys:
             counts.subtract(duplicates)
             stale.append(run)
         else:
