@@ -197,3 +197,18 @@ def test_backup_of_another_cluster_is_not_modified(tmp_path):
     with pytest.raises(SturdisError) as exc_info:
         serving.run(target, store, lambda _notice: None, threading.Event(), port=0, authority=other)
     assert exc_info.value.code == "archive.not_ours"
+
+
+@pytest.mark.slow
+@pytest.mark.tier("redis-server")
+def test_volume_is_restored_if_its_aof_directory_is_empty(pod, tmp_path):
+    with pod.archived() as notices:
+        with pod.running() as conn:
+            wait_for_notice(InSync, notices)
+            conn.call("SET", "job", "kept")
+            await_stored(pod, b"kept")
+        for path in (tmp_path / "data/appendonlydir").iterdir():
+            path.unlink()
+        assert "the data is back" in pod.restore()
+    with pod.running() as conn:
+        assert conn.call("GET", "job") == b"kept"

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from sturdis.access.local import archives, data_folder, members
+from sturdis.access.local import aof_guard, archives, data_folder, members
 from sturdis.access.local.archives import KnownArchive
 from sturdis.data.archive import segments
 from sturdis.data.archive.layout import format_time_ms
@@ -13,10 +13,10 @@ from sturdis.data.archive.stream import damage
 from sturdis.data.restore import run
 from sturdis.data.restore.plan import AfterDamageError, Latest
 from sturdis.data.restore.run import RestoreRequest, RestoreResult
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, DataError
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
-from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 
 
 def restore_if_empty(
@@ -37,9 +37,9 @@ def restore_if_empty(
         ArchiveError: The backup belongs to another server (`archive.not_ours`), is
             missing (`archive.none`), or is unreachable. Starting empty would hide the
             data loss.
-        DataError: Same as `restore`.
+        DataError: The directory has other files (`data.not_empty`). Otherwise as in `restore`.
     """
-    if (folder / guard.AOF_DIRNAME).exists():
+    if _has_aof_files(folder):
         return None
     store = open_store(address)
     known_archive = archives.load_archive_record(folder)
@@ -63,6 +63,10 @@ def restore_if_empty(
         )
     try:
         result = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
+    except DataError as error:
+        if error.code != "data.not_empty":
+            raise
+        raise _leftover_files_error(folder) from error
     except ArchiveError as error:
         if error.code not in damage.DAMAGE_ERROR_CODES:
             raise
@@ -76,11 +80,26 @@ def restore_group_if_empty(
 ) -> RestoreResult | None:
     """Run `restore_if_empty` on the first server of a Sentinel group, if no server has data."""
     servers = [folder / name for name in members.SERVERS]
-    if any((path / guard.AOF_DIRNAME).exists() for path in (folder, *servers)):
+    if any(map(_has_aof_files, (folder, *servers))):
         return None
     with data_folder.translate_os_errors(folder):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     return restore_if_empty(servers[0], address, tell, server)
+
+
+def _has_aof_files(folder: Path) -> bool:
+    with data_folder.translate_os_errors(folder):
+        return bool(aof_guard.list_names(folder / guard.AOF_DIRNAME))
+
+
+def _leftover_files_error(folder: Path) -> DataError:
+    move_command = shell_command("mv", str(folder), f"{folder}.old")
+    return DataError(
+        "data.not_empty",
+        f"{folder} has no append-only file, but its backup has data",
+        why="a backup is only restored into an empty directory, and this one has other files",
+        do=f"move the directory aside:\n  {move_command}\nThen run this command again",
+    )
 
 
 def _damaged_backup_error(

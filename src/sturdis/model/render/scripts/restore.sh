@@ -5,7 +5,7 @@
 # `prove` tries the same without a volume.
 
 has_data() {
-  for path in "$parts" "$data/$single_file" "$data/$snapshot" "$data"/*/*.manifest; do
+  for path in "$parts"/* "$data/$single_file" "$data/$snapshot" "$data"/*/*.manifest; do
     [ ! -e "$path" ] || return 0
   done
   return 1
@@ -117,7 +117,7 @@ restore() {
   mkdir "$work"
   replicate --dir "$work" --repl-timeout "$store_seconds"
   end_server
-  mv "$work/${parts##*/}" "$parts"
+  mv "$work/${parts##*/}" "$data" # replaces an empty folder, and no other
   sync
   rm -rf "$work"
   echo "the data is back"
