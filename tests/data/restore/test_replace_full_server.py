@@ -1,6 +1,8 @@
 """`restore --replace` on a server that must be emptied first, because both datasets do not fit."""
 
 import os
+import re
+import shlex
 
 import pytest
 
@@ -12,7 +14,10 @@ from sturdis.data.restore.run import RestoreRequest
 from sturdis.errors import TargetError
 from sturdis.model.target import TargetRequest
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
-from tests.support.servers import LOOPBACK, start_server
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, TcpProxy, start_server
+
+pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
 
 KEYS = 100
 
@@ -35,6 +40,21 @@ def server(store, tmp_path):
         yield server
 
 
+class AddingProxy(TcpProxy):
+    """Adds a job when the first restored key passes."""
+
+    def __init__(self, server):
+        super().__init__(server.port)
+        self.server = server
+
+    def asks(self, sent):
+        if b"ABSTTL" in sent and self.server.call("SET", "bull:mails:id", 1, "NX"):
+            self.server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
+            fields = ("name", "meanwhile", "data", "{}", "opts", "{}", "timestamp", 1)
+            self.server.call("HSET", "bull:mails:1", *fields)
+            self.server.call("LPUSH", "bull:mails:wait", 1)
+
+
 def run_replace(server, store, point, **options):
     request = RestoreRequest(str(store), plan.parse_moment(str(point)))
     target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
@@ -51,13 +71,27 @@ def test_missing_permission_is_found_before_the_server_is_emptied(rule, server, 
     assert server.call("DBSIZE") == KEYS
 
 
-def test_write_made_while_the_keys_are_copied_survives_the_undo(server, store):
-    def write(step):
-        if step.doing == "copying keys":
-            server.call("SET", "added meanwhile", 1)
+def test_libraries_that_cannot_be_listed_are_not_left_in_place(server, store):
+    point = wait_until_stored(server)
+    server.call("FUNCTION", "LOAD", LIBRARY.replace("old", "newer"))
+    server.call("ACL", "SETUSER", "default", "-function|list")
+    with pytest.raises(TargetError, match="refuses FUNCTION LIST"):
+        run_replace(server, store, point)
+    assert server.call("DBSIZE") == KEYS
 
-    result = run_replace(server, store, wait_until_stored(server), tell=write)
-    assert result.empties_first is True
-    wait_until_stored(server)
-    run_replace(server, store, result.undo)
-    assert server.call("EXISTS", "added meanwhile") == 1
+
+def test_printed_command_restores_a_job_that_was_added_during_the_copy(server, store):
+    point = wait_until_stored(server)
+    url = f"redis://{LOOPBACK}:{server.port}"
+    with AddingProxy(server) as proxy:
+        through_proxy = f"redis://{LOOPBACK}:{proxy.port}"
+        result = sturdis(
+            "restore", str(store), "--to", str(point), "--into", through_proxy, "--replace", "--yes"
+        )
+    assert server.call("EXISTS", "bull:mails:1") == 0, result
+
+    (advice,) = re.findall(r"(?m)^ .*sturdis (restore .*--all-queues.*)", result.stdout)
+    restored = sturdis(*shlex.split(advice.replace(through_proxy, url)), "--yes")
+
+    assert server.call("HGET", "bull:mails:1", "name") == b"meanwhile", restored.stdout
+    assert server.call("EXISTS", "k0") == 1

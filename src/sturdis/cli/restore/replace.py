@@ -10,6 +10,7 @@ from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress
+from sturdis.model.command_line import CommandLine
 from sturdis.text import units
 
 if TYPE_CHECKING:
@@ -45,10 +46,6 @@ def run(
     from sturdis.cli.restore.point import format_resume_hint
     from sturdis.data.restore import replacing
 
-    def build_undo_command(position: str) -> str:
-        line = rerun.get_command_line().without("--yes", "--json", "--pause", "--no-pause")
-        return line.with_option("--to", position).render()
-
     def confirm(replacement: "Replacement") -> bool:
         if not output.json:
             text = screen.join_sections(describe(replacement.restored), _format_plan(replacement))
@@ -67,7 +64,7 @@ def run(
     def on_emptied(position: str) -> None:
         output.info(
             screen.format_suggestion(
-                f"The server was emptied. {_UNDO_HINT}", build_undo_command(position)
+                f"The server was emptied. {_UNDO_HINT}", _build_undo_command(position)
             )
         )
 
@@ -80,13 +77,14 @@ def run(
         undo = (
             ""
             if result.undo is None
-            else screen.format_suggestion(_UNDO_HINT, build_undo_command(result.undo))
+            else screen.format_suggestion(_UNDO_HINT, _build_undo_command(result.undo))
         )
         headline = screen.format_headline(
             f"Restored {keys} as of {result.restored.position}", "green"
         )
+        interim = _suggest_interim_restore(result.interim) if result.interim else ""
         text = screen.join_sections(
-            headline, screen.join_lines(format_resume_hint(result.restored), undo)
+            headline, screen.join_lines(format_resume_hint(result.restored), interim, undo)
         )
     values = msgspec.to_builtins(result)
     return RestoreCommandResult(
@@ -95,6 +93,22 @@ def run(
         target=result.restored.place,
         details=values.pop("restored") | values,
     ).report(output, text)
+
+
+def _build_restore_line(position: str) -> CommandLine:
+    line = rerun.get_command_line().without("--yes", "--json", "--pause", "--no-pause")
+    return line.with_option("--to", position)
+
+
+def _build_undo_command(position: str) -> str:
+    return _build_restore_line(position).render()
+
+
+def _suggest_interim_restore(position: str) -> str:
+    return screen.format_suggestion(
+        "Any jobs that were added while the server was empty were replaced too. To restore them:",
+        _build_restore_line(position).without("--replace").with_option("--all-queues").render(),
+    )
 
 
 def _format_plan(replacement: "Replacement") -> str:
@@ -111,6 +125,7 @@ def _format_plan(replacement: "Replacement") -> str:
     if replacement.empties_first:
         lines.append(
             "The server is empty while the keys are copied, because the old and the new data "
-            "do not both fit in maxmemory."
+            "do not both fit in maxmemory. Stop your producers first, or their new jobs will need "
+            "a separate restore."
         )
     return screen.wrap_paragraph("\n".join(lines))

@@ -28,7 +28,13 @@ from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import LiveOffset, point_not_found_error
 from sturdis.data.restore.run import RestoreRequest, RestoreResult
 from sturdis.data.restore.swap import DatasetSize, SwapPlan
-from sturdis.data.restore.transfer import BATCH_BYTES, KeyLog, KeyTransfer, require_success
+from sturdis.data.restore.transfer import (
+    BATCH_BYTES,
+    KeyLog,
+    KeyTransfer,
+    build_sample_writes,
+    require_success,
+)
 from sturdis.data.shared import functions
 from sturdis.data.shared.key_copy import CopyCapabilities
 from sturdis.errors import ArchiveError, SturdisError, TargetError
@@ -70,6 +76,10 @@ class Replacement(Struct, frozen=True):
     """The `--to` position that undoes the restore.
 
     None if nothing was replaced or the old data was not backed up."""
+    interim: str | None = None
+    """The `--to` position just before the swap, if the server was flushed first.
+
+    Jobs that were added during the copy can be restored from there. `undo` lacks them."""
 
 
 def replace_data(
@@ -116,9 +126,13 @@ def replace_data(
         with _connect(address, store) as server:
             swap_plan = server.plan_swap(_measure_dataset(temp_server.link))
             key_count = sum(server.keys().values())
-            server.require_allowed(  # before a full server is emptied
-                swap.build_commands(swap_plan, ()), may_be_full=swap_plan.empties_first
-            )
+            commands = [
+                *swap.build_commands(swap_plan, ()),
+                *server.diff_libraries(temp_server.link),
+            ]
+            if swap_plan.empties_first:  # Otherwise a rejected copy changes nothing.
+                commands += build_sample_writes(swap.MARKER_KEY, dialect)
+            server.require_allowed(commands, may_be_full=swap_plan.empties_first)
         replacement = Replacement(restored, key_count, swap_plan.empties_first)
         if not agree(replacement):
             return replacement
@@ -133,7 +147,9 @@ def replace_data(
                     total=loaded.keys,
                 )
                 previous_position = server.swap_in(swap_plan, temp_server.link)
-        return replace(replacement, undo=undo or previous_position)
+        if undo is None:
+            return replace(replacement, undo=previous_position)
+        return replace(replacement, undo=undo, interim=previous_position)
 
 
 @contextmanager
@@ -270,13 +286,15 @@ class _LiveServer:
         Return the position before the swap, or None if the old data is not backed up.
         """
         is_archived = self.require_archived()
-        libraries = _diff_libraries(_read_libraries(self.link), _read_libraries(source))
-        follow_up = [*swap.build_cleanup_commands(planned, self.keys()), *libraries]
-        self.require_allowed(follow_up)
+        libraries = self.diff_libraries(source)
+        in_use = self.keys()
+        flushes = swap.build_interim_flush_commands(planned, in_use)
+        follow_up = [*swap.build_cleanup_commands(planned, in_use), *libraries]
+        self.require_allowed([*flushes, *follow_up])
         with signals.defer_signals():
             # after the swap, these mark the old keys as spare
             self._run(self._build_marker_commands(planned.spares))
-            position = self._swap_databases(planned)
+            position = self._swap_databases(planned, flushes)
             try:
                 self._run(follow_up)
             except TargetError as error:
@@ -287,8 +305,16 @@ class _LiveServer:
                 raise
         return position if is_archived else None
 
-    def _swap_databases(self, swap_plan: SwapPlan) -> str:
-        """Swap the databases and return the replication position just before the swap.
+    def diff_libraries(self, source: RedisConnection) -> list[Command]:
+        """Return the commands that give the server the function libraries of `source`."""
+        old = _read_libraries(self.link)
+        new = _read_libraries(source)
+        deletions = [("FUNCTION", "DELETE", name) for name in old if old[name] != new.get(name)]
+        loads = [("FUNCTION", "LOAD", new[name]) for name in new if new[name] != old.get(name)]
+        return [*deletions, *loads]
+
+    def _swap_databases(self, swap_plan: SwapPlan, flushes: list[Command]) -> str:
+        """Run `flushes`, swap the databases, and return the replication position before both.
 
         The commands are sent in one small packet instead of a transaction. The server runs every
         command it has read from one client before it serves the next.
@@ -298,9 +324,10 @@ class _LiveServer:
         if len(self._find_marked_databases(self.link, spares)) != len(spares):
             raise _staging_conflict_error(self._address)
         reads = _build_marker_queries(spares)
-        responses = self.link.call_all([*reads, ("INFO", "replication"), *exchanges])
+        responses = self.link.call_all([*reads, ("INFO", "replication"), *flushes, *exchanges])
         marks = responses[1 : len(reads) : 2]
-        (info, *results) = responses[len(reads) :]
+        info = responses[len(reads)]
+        results = responses[len(reads) + 1 + len(flushes) :]
         done = [
             command for command, result in zip(exchanges, results, strict=True) if result == b"OK"
         ]
@@ -436,15 +463,13 @@ def _measure_dataset(conn: RedisConnection) -> DatasetSize:
 
 
 def _read_libraries(conn: RedisConnection) -> Mapping[bytes, bytes]:
+    """Return the function libraries, or raise `target.refused` if there are unreadable ones."""
     libraries = functions.read_libraries(conn)
-    return {} if isinstance(libraries, Unavailable) else libraries
-
-
-def _diff_libraries(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> list[Command]:
-    """Return the commands that turn one set of function libraries into another."""
-    deletions = [("FUNCTION", "DELETE", name) for name in old if old[name] != new.get(name)]
-    loads = [("FUNCTION", "LOAD", new[name]) for name in new if new[name] != old.get(name)]
-    return [*deletions, *loads]
+    if not isinstance(libraries, Unavailable):
+        return libraries
+    if replies.get_int_field(_read_info(conn, "memory"), "number_of_libraries"):
+        require_success(ErrorReply(libraries.reason), "FUNCTION LIST", conn.address)
+    return {}
 
 
 def _staging_conflict_error(address: Address) -> TargetError:

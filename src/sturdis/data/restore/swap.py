@@ -105,6 +105,16 @@ def build_swapdb_commands(swap: SwapPlan) -> list[Command]:
     return [("SWAPDB", db, spare) for db, spare in swap.spares.items()]
 
 
+def build_interim_flush_commands(swap: SwapPlan, in_use: Collection[int]) -> list[Command]:
+    """Return commands that delete what clients wrote after the server was emptied, if it was.
+
+    The undo position precedes these writes. Without `RESTORE_FLUSH_MARKER`, the backup lists any
+    jobs among them as a loss that can be restored.
+    """
+    databases = sorted({*in_use, *swap.spares}) if swap.empties_first else ()
+    return [command for db in databases for command in (("SELECT", db), ("FLUSHDB", "ASYNC"))]
+
+
 def build_cleanup_commands(swap: SwapPlan, in_use: Collection[int]) -> list[Command]:
     """Return commands that delete the old keys and markers after the swap."""
     old = {*in_use, *swap.spares.values()} - set(swap.spares)

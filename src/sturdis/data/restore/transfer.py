@@ -15,7 +15,7 @@ from sturdis.errors import TargetError
 from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.model.replies import ErrorReply, Reply, as_text
+from sturdis.model.replies import Command, ErrorReply, Reply, as_text
 
 INITIAL_BATCH_SIZE = 50
 MAX_BATCH_SIZE = 2000
@@ -185,6 +185,22 @@ class KeyTransfer:
         reply = self._target.call("EXISTS", *keys) if keys else 0
         require_success(reply, "the keys", self._address)
         return replies.as_int(reply)
+
+
+def build_sample_writes(key: bytes, dialect: CopyCapabilities | None) -> list[Command]:
+    """Return one of each write that copies BullMQ's keys, to check permissions. Never run them."""
+    if dialect is None:
+        return [("SET", key, ""), ("RESTORE", key, 0, "")]
+    return [
+        ("SET", key, ""),
+        ("RPUSH", key, ""),
+        ("SADD", key, ""),
+        ("ZADD", key, 0, ""),
+        ("HSET", key, "", ""),
+        ("XADD", key, "*", "", ""),
+        ("XSETID", key, "0-1"),
+        ("PEXPIREAT", key, 0),
+    ]
 
 
 def require_success(reply: Reply, what: str, address: Address) -> None:
