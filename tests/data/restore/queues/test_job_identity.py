@@ -234,6 +234,50 @@ def test_deferred_job_keeps_its_delay_and_priority(env):
     assert read_field(env, prioritized, "priority") == ["7"]
 
 
+HOLDING_SETUP = (
+    "const worker = new library.Worker('q', null, {connection});"
+    "const opts = {deduplication: {id: 'd', keepLastIfActive: true}, removeOnComplete: true};"
+    "const owner = await library.Job.fromId(worker, 'sync');"
+)
+HOLDING_STEPS = {
+    "add": "await queue('q').add('owner', {}, {...opts, jobId: 'sync'});",
+    "start": "await worker.getNextJob('token');",
+    "hold": "await queue('q').add('held', {}, opts);",
+    "complete": "await owner.moveToCompleted('', 'token', false);",
+    "fail": "await owner.moveToFailed(new Error('no'), 'token', false);",
+    "postpone": "await owner.moveToWait('token');",
+    "retry": "await owner.retry();",
+    "work": build_finish_script("q", 1),
+}
+
+
+@in_both_modes
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ("complete work, add", ["owner"]),
+        ("fail work, retry", ["owner"]),
+        ("fail retry work", ["owner"]),
+        ("postpone", ["owner", "held"]),
+    ],
+)
+def test_held_job_is_restored_only_until_it_is_released(env, steps, expected):
+    env.plant("other", 20)
+    env.app(HOLDING_SETUP + HOLDING_STEPS["add"] + HOLDING_STEPS["start"])
+    with env.backed_up():
+        for group in ("hold", *steps.split(",")):
+            env.app(HOLDING_SETUP + "".join(HOLDING_STEPS[step] for step in group.split()))
+            env.catch_up()
+        env.server.call("FLUSHALL")
+        await_loss(env)
+    restore(env)
+    names = []
+    while waiting := env.server.call("LRANGE", "bull:q:wait", -1, -1):
+        names += read_field(env, waiting, "name")
+        env.app(HOLDING_STEPS["work"])
+    assert names == expected
+
+
 def test_restores_the_highest_bull_priority(env):
     env.app("for (const priority of [2147483647, 300000000]) await add('q', {priority});", "bull-4")
     scores = env.server.call("ZRANGE", "bull:q:priority", 0, -1, "WITHSCORES")

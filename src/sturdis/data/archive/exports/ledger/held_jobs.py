@@ -32,8 +32,7 @@ def fill_released_jobs(table: JobTable, entry: QueueEntry) -> None:
         if owner is None or "deid" not in owner.fields:
             continue
         name = owner.fields["deid"]
-        owner_id, held = entry.held.get(name, ("", []))
-        if owner_id == owner.id:
+        if held := entry.get_held_fields(name, owner.id, serial):
             owner = replace(owner, deduplication=[name, "-1", *held])
         if job := rules.extract_deferred_job(owner, event_sort_key(event)[0]):
             # A deletion resets the IDs, so both jobs must be from between the same two deletions.

@@ -29,7 +29,7 @@ from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.exports.journal.segments import ChildStatus, JournalBlock, JournalSegment
 from sturdis.data.archive.exports.ledger import identity, parents, unread
 from sturdis.data.archive.exports.ledger.identity import IdOwner
-from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.exports.ledger.queue_entry import HeldJob, QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.losses import get_original_id, get_scheduler_prefix
@@ -310,6 +310,10 @@ class JobTable:
                     kind="key", key=f"de:{name}", values=[owner], expires=expires, **line_fields
                 )
                 self.store_metadata_line(entry, key)
+        for name, (owner, fields) in block.held.items():
+            found = self._execute(_SELECT_ID_OWNER_SQL, (entry.number, to_bytes(owner))).fetchone()
+            serial = IdOwner._make(found).serial if found else None
+            entry.held[name] = HeldJob(owner, serial, fields)
         for scheduler in block.schedulers:
             entry.unscheduled.discard(scheduler.id)
             if "name" in scheduler.fields or not self._has_template(entry, scheduler.id):
@@ -504,6 +508,10 @@ class JobTable:
             return
         if change.added and identity.has_finished_predecessor(change.state, fields):
             entry.inheritors.add(serial)
+        # This read includes the held job, unless a failure has released it before a retry.
+        name = fields.get("deid", "")
+        if "finishedOn" not in fields and entry.get_held_fields(name, change.id, serial):
+            del entry.held[name]
         content: dict[str, Any] = {"id": change.id, "fields": fields, **parts}
         line = JobLine(
             state="waiting",
@@ -658,8 +666,8 @@ class JobTable:
             )
         if step and state == "active":
             job = replace(job, lock=to_text(detail))
-        owner, held = entry.held.get(job.fields.get("deid", ""), ("", []))
-        if owner == job.id and job.state not in FINISHED_STATES:
+        held = entry.get_held_fields(job.fields.get("deid", ""), job.id, serial)
+        if held and job.state not in FINISHED_STATES:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
         job = self._apply_dedup_expiry(entry, parents.apply_child_updates(self, entry, job))
         return rules.apply_completions(job, parents.iter_child_results(self, entry, job))

@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.data.archive.exports.journal.segments import JournalBlock
@@ -17,6 +18,15 @@ from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 
 SAMPLE_INTERVAL_MS = 30_000
+
+
+class HeldJob(NamedTuple):
+    """A job that `keepLastIfActive` holds back until an active job, its owner, has finished."""
+
+    owner_id: str
+    owner_serial: int | None
+    """Distinguishes the owner from other jobs with its ID. None if it had no row yet."""
+    fields: list[str]
 
 
 @dataclass
@@ -45,8 +55,8 @@ class QueueEntry:
     """The `export_ms` of earlier losses whose restored jobs were added to the table."""
     present_schedulers: set[bytes] = field(default_factory=set)
     unscheduled: set[str] = field(default_factory=set)
-    held: dict[str, tuple[str, list[str]]] = field(default_factory=dict)
-    """Jobs deferred by deduplication, in the same format as in `JournalBlock`."""
+    held: dict[str, HeldJob] = field(default_factory=dict)
+    """The last job that was held back under each deduplication ID."""
     has_evictions: bool = False
     """Whether the server has evicted any keys since the export."""
     evicted_after: str | None = None
@@ -99,8 +109,15 @@ class QueueEntry:
         """Whether the queue was deleted since the export."""
         return any(gap.kind == "reset" for gap in self.gaps)
 
+    def get_held_fields(self, name: str, owner_id: str, serial: int) -> list[str]:
+        """Return the fields of the job that was held behind a job with this deduplication ID."""
+        held = self.held.get(name)
+        if held and held.owner_id == owner_id and held.owner_serial in (serial, None):
+            return held.fields
+        return []
+
     def apply_settings(self, block: JournalBlock) -> None:
-        """Apply a block's BullMQ version, queue settings, pause state and held-back jobs."""
+        """Apply a block's BullMQ version, queue settings and pause state."""
         if block.major is not None:
             self.major = block.major
         # After a bulk deletion, keep the previous settings.
@@ -111,7 +128,6 @@ class QueueEntry:
             # After an eviction, BullMQ recreates the hash with a single field.
             was_evicted = "version" in self.settings and "version" not in block.settings
             self.settings = {**self.settings, **block.settings} if was_evicted else block.settings
-        self.held |= block.held
         if self.evicted_after is None:
             self.evicted_after = block.evicted_after
         is_newer = self.is_bull or event_sort_key(block.cursor) > event_sort_key(self.cursor)
