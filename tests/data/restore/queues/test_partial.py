@@ -204,6 +204,24 @@ def test_held_job_runs_once_if_only_the_job_that_held_it_was_evicted(backup_env)
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
+def test_job_that_is_restored_as_failed_releases_its_deduplication_id(backup_env):
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(build_node_command(backup_env, "hold"), **pipes) as holding:
+        holding.stdout.readline()
+        with backup_env.backed_up():
+            holding.communicate(b"go\n")
+            backup_env.catch_up()
+            evict(backup_env, ["bull:orders:1", "bull:orders:active"])
+            await_loss(backup_env)
+            restore(backup_env)
+    assert backup_env.server.call("GET", "bull:orders:de:page") == b"2"
+    assert [run["tag"] for run in run_app(backup_env, "work")] == ["held"]
+    backup_env.app("await queue('orders').add('job', {tag: 'new'}, {deduplication: {id: 'page'}});")
+    assert [run["tag"] for run in run_app(backup_env, "work")] == ["new"]
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
 def test_held_job_does_not_overwrite_the_new_job_with_its_id(backup_env):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with backup_env.backed_up():

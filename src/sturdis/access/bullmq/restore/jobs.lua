@@ -137,11 +137,13 @@ local function classify(job)
   return is_plan and "back" or "stub"
 end
 
+local released_keys = {}  -- the deduplication keys that lose their owner in this batch
+
 -- Restores a job's deduplication key, unless it has expired or a newer job owns it.
 local function deduplicate(job, first, last)
   local id, name, ends = job.id, ARGV[first], tonumber(ARGV[first + 1])
   local key = base .. "de:" .. name
-  local owner = redis.pcall("GET", key)
+  local owner = not released_keys[key] and redis.pcall("GET", key)
   -- An outdated owner keeps the key if it holds another job back, which only it can release.
   local is_free = not owner or is_outdated(owner, job) and call("EXISTS", base .. "dn:" .. name) == 0
   -- The key of an overwritten job still has its former ID, which now belongs to another job.
@@ -354,8 +356,9 @@ local function take_keys(id)
 end
 
 local function get_saved_field(fields, name)
+  local values = fields.values or ARGV
   for at = fields.first, fields.last, 2 do
-    if ARGV[at] == name then return ARGV[at + 1] end
+    if values[at] == name then return values[at + 1] end
   end
   return nil
 end
@@ -411,6 +414,19 @@ local function drop_held_copy(job, fields)
   local is_unnumbered = not held[1] and job.id:sub(-5) == "-next"
   if (has_same_id or is_unnumbered) and held[2] == get_saved_field(fields, "data") then
     write_later("DEL", key)
+    released_keys[base .. "de:" .. job.deduplication] = true  -- as in BullMQ, this job takes it over
+  end
+end
+
+-- An active job that is restored as failed may still own its deduplication key. No worker will
+-- delete that key, so BullMQ would discard every later job with its deduplication ID.
+local function release_key(job)
+  local fields = job.keys[1] or {values = job.fields, first = 1, last = #job.fields}
+  local name = get_saved_field(fields, "deid")
+  local key = name and base .. "de:" .. name
+  if key and redis.pcall("GET", key) == job.id and redis.pcall("PTTL", key) == -1 then
+    write("DEL", key)
+    released_keys[key] = true
   end
 end
 
@@ -438,6 +454,7 @@ local function restore(job)
     clear_states(job.id)
   end
   if job.is_new and job.deduplication ~= "" then drop_held_copy(job, keys[1]) end
+  if job.part == "failed" then release_key(job) end
   local is_released = verdict == "unplaced" and adopt(job, keys[1])
   if needs_keys then
     is_released = write_keys(job, keys)
