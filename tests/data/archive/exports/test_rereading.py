@@ -194,6 +194,39 @@ def test_loss_includes_jobs_that_were_read_before_the_export_but_uploaded_after_
     assert {line.id for line, _content in lines if line.kind == "job"} == {"old", "new"}
 
 
+@pytest.mark.parametrize("app", ["bullmq", "bull-4"], indirect=True)
+@pytest.mark.tier("older-bullmq")
+def test_export_during_a_server_replacement_records_one_restart(server, app, tmp_path):
+    store = open_store(str(tmp_path / "store"))
+    app("for (const jobId of ['a', 'b', 'c']) await add('mails', { jobId, delay: 3600000 });")
+
+    def stop_old_server():
+        if server.process.poll() is None:
+            app("await (await queue('mails').getJob('a')).promote();")
+            journal.sync()
+            server.kill()
+            wait_until(journal.sync, "the change log has reconnected")
+
+    def stop_if_awaited():
+        """Stop the old server only if the export pauses before it has read any queue."""
+        if "cmdstat_scan" not in new.info("commandstats"):
+            stop_old_server()
+
+    with start_server(tmp_path / "new") as new, TcpProxy(server.port) as proxy:
+        target = at_address(f"redis://{LOOPBACK}:{proxy.port}")
+        with closing(
+            JournalRecorder(target, store, lambda _notice: None, DEFAULT_INTERVALS)
+        ) as journal:
+            export_creation.create_export(target, store, HOUR_MS, journal=journal)
+            journal.sync()
+            proxy.target = new.port
+            export_creation.create_export(target, store, HOUR_MS, stop_if_awaited, journal=journal)
+            stop_old_server()
+            losses = export_creation.create_export(target, store, HOUR_MS, journal=journal).losses
+
+    assert [(loss.kind, loss.jobs, loss.back) for loss in losses] == [("restart", 3, ())]
+
+
 class Overtaking(TcpProxy):
     """Runs an action just before a scheduler is read, and flushes before the next events are."""
 

@@ -171,6 +171,8 @@ def _read_server(
             paired = _pair_server(
                 store, previous, server, masters=masters, run_ids=counters.run_ids, adopt=adopt
             )
+            if journal and previous and previous.run_ids != counters.run_ids:
+                journal.wait_for_old_server(counters.run_ids, checkpoint)
             started_ms = _start_export(store, listing, previous, base=base, journal=journal)
             known_losses, restored = _refresh_losses(
                 store, listing, previous, paired=paired, checkpoint=checkpoint

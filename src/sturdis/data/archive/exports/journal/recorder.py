@@ -77,6 +77,11 @@ MAX_RECONNECT_SECONDS = 5.0
 
 SYNC_TIMEOUT_SECONDS = 60.0
 
+MAX_OVERLAP_SECONDS = 10.0
+"""How long an export waits for a replaced server to stop. It must not become overdue meanwhile."""
+
+OVERLAP_POLL_SECONDS = 0.05
+
 STOP_TIMEOUT_SECONDS = 1.0
 
 MAX_HISTORY_READS = 5
@@ -188,6 +193,21 @@ class JournalRecorder:
             synced = self._synced if is_answered and not self._is_stopped else None
         is_stored = synced is not None and self._writer.flush(SYNC_TIMEOUT_SECONDS)
         return synced if is_stored else None
+
+    def wait_for_old_server(self, run_ids: Collection[str], checkpoint: Callable[[], None]) -> None:
+        """Wait a limited time while events still come from the server that `run_ids` replaced.
+
+        A proxy keeps existing connections on the old server. After an export of the new server,
+        events from the old one would look as if its lost jobs had been restored and then deleted.
+        """
+        deadline = time.monotonic() + MAX_OVERLAP_SECONDS
+        while self._is_following_other(run_ids) and time.monotonic() < deadline:
+            checkpoint()
+            clock.sleep(OVERLAP_POLL_SECONDS)
+
+    def _is_following_other(self, run_ids: Collection[str]) -> bool:
+        is_reading = self._failing_since is None and not self._is_stopped
+        return is_reading and bool(self._run_ids and run_ids) and not {*run_ids} & {*self._run_ids}
 
     def read_bull_changes(self, since_ms: int) -> dict[Queue, set[bytes]]:
         """Call `sync`, then return the changed jobs of each Bull queue with no missed events."""
