@@ -64,8 +64,9 @@ def resolve_delayed_job_ids(masters: Masters, bulls: EventBatchesByQueue) -> Eve
     for queue, batch in bulls.items():
         details = dict.fromkeys(event.detail for event in batch.events if event.job is None)
         times[queue] = [int(due) for due in details if due.isdigit()]
+        # A fractional delay and the job counter can add up to the next millisecond's scores.
         scores = (
-            (due * DELAY_SCORE_MULTIPLIER, f"({(due + 1) * DELAY_SCORE_MULTIPLIER}")
+            (due * DELAY_SCORE_MULTIPLIER, f"({(due + 2) * DELAY_SCORE_MULTIPLIER}")
             for due in times[queue]
         )
         ranges[queue] = [("ZRANGEBYSCORE", queue.key("delayed"), *span) for span in scores]
