@@ -10,7 +10,7 @@ from tests.cluster.applying import ApplyRunner
 from tests.cluster.deployments import RunningDeployment
 from tests.cluster.diagnosed import doctor
 from tests.cluster.sentinel_load import PODS, LoadedSentinelDeployment, run_sentinel_load
-from tests.support.running import error_code
+from tests.support.running import error_code, sturdis
 from tests.support.servers import wait_until
 
 
@@ -62,7 +62,8 @@ def test_replica_is_not_taken_for_the_master_if_no_sentinel_reports_one(deployed
         deployed.kubectl("exec", pod, "-c", "redis", "--", *script)
 
     listing = deployed.sturdis("queues")
-    change = deployed.sturdis("queues", "pause", "mails", "--yes", "--json")
+    target = ("--context", deployed.cluster.context, "--spec", str(deployed.file))
+    change = sturdis("queues", "pause", "mails", "--yes", *target)
 
     assert "is a replica of 127.0.0.1:0" in listing.stderr
     assert error_code(change) == "target.replica"
