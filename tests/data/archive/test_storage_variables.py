@@ -8,6 +8,7 @@ import pytest
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError
 from tests.support import buckets
+from tests.support.http_servers import fixed_response_server
 
 NOWHERE = "http://127.0.0.1:1"
 
@@ -73,3 +74,36 @@ def test_never_falls_back_to_the_application_credentials(scheme, name, missing):
     with pytest.raises(ArchiveError) as exc_info:
         open_store(f"{scheme}://jobs/shop")
     assert missing in exc_info.value.do
+
+
+def write_google_key(path, url):
+    fields = dict.fromkeys(("client_email", "private_key", "private_key_id"), "")
+    local = {"type": "service_account", "gcs_base_url": url, "disable_oauth": True}
+    path.write_text(json.dumps(fields | local))
+    return str(path)
+
+
+@pytest.mark.parametrize("alias", ["GOOGLE_SERVICE_ACCOUNT_PATH", "SERVICE_ACCOUNT"])
+def test_prefixed_google_credentials_win_over_the_clients_other_variables(tmp_path, alias):
+    own_listing = (
+        b"<ListBucketResult><Contents><Key>shop/own</Key><Size>1</Size>"
+        b"<LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>"
+    )
+    with (
+        fixed_response_server("text/xml", b"<ListBucketResult/>") as application_url,
+        fixed_response_server("text/xml", own_listing) as own_url,
+    ):
+        os.environ[alias] = write_google_key(tmp_path / "application", application_url)
+        own_key = write_google_key(tmp_path / "own", own_url)
+        os.environ["STURDIS_GOOGLE_APPLICATION_CREDENTIALS"] = own_key
+        os.environ["GOOGLE_ALLOW_HTTP"] = "true"
+        objects = open_store("gs://jobs/shop").objects()
+    assert objects == [("own", 1)]
+
+
+def test_error_names_an_unrelated_variable_that_google_client_reads(tmp_path):
+    os.environ["GOOGLE_APPLICATION_CREDENTIALS"] = write_google_key(tmp_path / "key", NOWHERE)
+    os.environ["SERVICE_ACCOUNT"] = "shop@example.iam.gserviceaccount.com"
+    with pytest.raises(ArchiveError) as exc_info:
+        open_store("gs://jobs/shop")
+    assert "unset SERVICE_ACCOUNT" in exc_info.value.do

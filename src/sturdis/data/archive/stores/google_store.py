@@ -16,6 +16,7 @@ from obstore.store import GCSStore
 
 from sturdis.data.archive.stores import contract, store
 from sturdis.data.archive.stores.bucket_settings import (
+    OWN_PREFIX,
     SettingsError,
     check_variables,
     reading_variables,
@@ -37,6 +38,9 @@ _SETTINGS = {
     "GOOGLE_SERVICE_ACCOUNT": "service_account",
     "GOOGLE_SERVICE_ACCOUNT_KEY": "service_account_key",
 }
+_KEY_FILE_ALIASES = ("GOOGLE_SERVICE_ACCOUNT_PATH", "SERVICE_ACCOUNT")
+"""Other names under which obstore reads GOOGLE_SERVICE_ACCOUNT from the environment."""
+
 _GCLOUD_LOGIN_FILE = "~/.config/gcloud/application_default_credentials.json"
 
 _UNSUPPORTED_CREDENTIALS = {
@@ -82,7 +86,14 @@ def _build_config(variables: Mapping[str, str]) -> "GCSConfig":
                 f"pass the service account for Sturdis in {name} instead",
             )
     config = {key: variables[name] for name, key in _SETTINGS.items() if name in variables}
+    has_own_file = f"{OWN_PREFIX}GOOGLE_APPLICATION_CREDENTIALS" in os.environ
+    if has_own_file and len(config) == 1 and _find_key_file_alias():
+        config["service_account"] = config["application_credentials"]  # overrides the alias
     return cast("GCSConfig", config)
+
+
+def _find_key_file_alias() -> str | None:
+    return next((name for name in _KEY_FILE_ALIASES if name in os.environ), None)
 
 
 def _credentials_error(environ: Mapping[str, str]) -> SettingsError:
@@ -100,6 +111,12 @@ def _credentials_error(environ: Mapping[str, str]) -> SettingsError:
                     "service account"
                 ),
             )
+    if "GOOGLE_SERVICE_ACCOUNT" not in environ and (alias := _find_key_file_alias()):
+        return SettingsError(
+            f"cannot read the service account's key. The storage client takes {alias} for the "
+            "path of a key file",
+            f"unset {alias}, or pass a key file in GOOGLE_SERVICE_ACCOUNT",
+        )
     return SettingsError("cannot read the service account's key")
 
 
