@@ -73,6 +73,21 @@ output.text("Done")
 
 
 @pytest.mark.slow
+def test_progress_fits_a_narrow_terminal_when_stdout_is_redirected():
+    script = """
+import os
+del os.environ["COLUMNS"]
+os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+listen()
+with progress.spinner("Working " + "x" * 90):
+    typed.wait()
+"""
+    written = run(script, columns=50, answers=[("Working", "\n")])
+    frames = re.findall(r"\r([^\r\n]*)\x1b\[K", COLOR.sub("", written))
+    assert max(map(len, frames)) < 50
+
+
+@pytest.mark.slow
 def test_other_output_never_collides_with_progress():
     script = """
 import termios

@@ -61,7 +61,7 @@ class _StatusLine:
                     return
                 if renderer is not None:
                     # A line that fills the terminal would wrap, and could not be overwritten.
-                    frame = renderer.draw(step, shutil.get_terminal_size().columns - 1)
+                    frame = renderer.draw(step, _get_width() - 1)
                     self.is_drawn = True
                     _write(f"\r{frame}\x1b[K")
                     continue
@@ -73,6 +73,14 @@ class _StatusLine:
 
 
 _line = _StatusLine()
+
+
+def _get_width() -> int:
+    """Return the terminal's width. shutil only asks stdout, which may be redirected."""
+    columns = 0
+    with contextlib.suppress(OSError, ValueError):
+        columns = os.get_terminal_size(sys.stderr.fileno()).columns
+    return shutil.get_terminal_size(fallback=(columns or terminal.DEFAULT_WIDTH, 0)).columns
 
 
 def _write(text: str) -> None:
