@@ -284,3 +284,27 @@ def test_receiver_that_rejects_everything_loses_no_alert(
     stand_in.get_status = lambda _body: 200
     assert checks.run()
     assert stand_in.queues == queues
+
+
+@pytest.mark.parametrize("was_rejecting", [False, True])
+def test_receiver_that_starts_to_reject_everything_loses_no_alert(
+    stand_in, start_checks, was_rejecting
+):
+    def accept_one_small_message(body):
+        if stand_in.accepted:
+            return 403
+        return 413 if len(json.loads(body)["notices"]) > 1 else 200
+
+    queues = ["mails", "hooks", "bills"]
+    alerts = [*map(make_alert, queues)]
+    checks = start_checks(stand_in.create_destination())
+    if was_rejecting:
+        stand_in.get_status = lambda _body: 403
+        checks.run(*alerts)
+        alerts = []
+    stand_in.get_status = accept_one_small_message
+    assert not checks.run(*alerts)
+    assert "HTTP status 403" in checks.warnings[-1]
+    stand_in.get_status = lambda _body: 200
+    assert checks.run()
+    assert stand_in.queues == queues

@@ -1,7 +1,7 @@
 """Sends one destination its queued notices, in a thread that never touches the watcher's state.
 
 A notice that the receiver rejects never holds up later notices. It is discarded only if the
-receiver accepts others, because a wrong token can cause the same status as a bad message.
+receiver then accepts others, because a revoked token can cause the same status as a bad message.
 """
 
 import time
@@ -34,6 +34,10 @@ class NoticeBatch(Struct, frozen=True):
 
 class _DeliveryStoppedError(Exception):
     """The remaining batches have to wait for the next check."""
+
+
+def _get_type(notice: Notice) -> tuple[str, str]:
+    return notice.kind, notice.finding.id
 
 
 class BatchSender(Thread):
@@ -71,6 +75,9 @@ class BatchSender(Thread):
         """Set this to stop after the current call."""
         self._build_message = build_message
         self._rejection_statuses: set[int] = set()
+        self._last_rejection = ""
+        self._suspect_types: set[tuple[str, str]] = set()
+        """The kinds and IDs that were rejected before the receiver accepted a different one."""
         self._has_delivered = False
         self._batches = batches
 
@@ -82,12 +89,18 @@ class BatchSender(Thread):
             if self._has_delivered:
                 # The receiver may have recovered just now, so try once more before discarding.
                 self.rejected_types.clear()
-                for batch, notices in rejected:
-                    if discarded := self._send(batch, notices):
-                        self.completed.put(NoticeBatch(discarded, is_discarded=True))
+                rejected = [(batch, self._retry(batch, notices)) for batch, notices in rejected]
                 self.rejected_types.clear()
-                self.failure = ""
+            has_kept = any(notices for _batch, notices in rejected)
+            self.failure = self._last_rejection if has_kept else ""
             self._resolve([batch for batch in batches if not batch.notices])
+
+    def _retry(self, batch: NoticeBatch, notices: Sequence[Notice]) -> list[Notice]:
+        """Resend rejected notices, and discard the undeliverable ones. Return those to keep."""
+        rejected = self._send(batch, notices)
+        if discarded := [notice for notice in rejected if _get_type(notice) in self._suspect_types]:
+            self.completed.put(NoticeBatch(discarded, is_discarded=True))
+        return [notice for notice in rejected if _get_type(notice) not in self._suspect_types]
 
     def _resolve(self, batches: Sequence[NoticeBatch]) -> None:
         end = time.monotonic() + DEADLINE_SECONDS  # new alerts must not wait for a long cleanup
@@ -111,18 +124,22 @@ class BatchSender(Thread):
             for shorter in iter_shorter_notices(notice):
                 if not (status := self._post(batch, notices, [shorter])):
                     return skipped
-            self.rejected_types[notice.kind, notice.finding.id] = status
+            self.rejected_types[_get_type(notice)] = status
         return [*skipped, notice]
 
     def _is_known_rejection(self, notice: Notice) -> bool:
         """Return whether such a notice was rejected with a status that the receiver still gives."""
-        return self.rejected_types.get((notice.kind, notice.finding.id)) in self._rejection_statuses
+        return self.rejected_types.get(_get_type(notice)) in self._rejection_statuses
 
     def _post(self, batch: NoticeBatch, queued: Sequence[Notice], sent: Sequence[Notice]) -> int:
         message = self._build_message(sent)
         status = self._call(partial(self.destination.send, message, batch.dedup_key))
         if not status:
             self._has_delivered = True
+            self._suspect_types.update(
+                key for key, code in self.rejected_types.items() if code in self._rejection_statuses
+            )
+            self._suspect_types.difference_update(map(_get_type, queued))
             self.completed.put(NoticeBatch(queued, batch.incident, batch.dedup_key))
         return status
 
@@ -136,6 +153,7 @@ class BatchSender(Thread):
             self.failure = pending.result()
         if isinstance(self.failure, CallFailure) and self.failure.status in REJECTION_STATUSES:
             self._rejection_statuses.add(self.failure.status)
+            self._last_rejection = self.failure
             return self.failure.status
         if self.failure:
             raise _DeliveryStoppedError
