@@ -11,6 +11,7 @@ from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivit
 from sturdis.health.watch.alerting.tracking import TrackedFinding, update_tracked_findings
 from sturdis.health.watch.notices import OUTCOME_FAILED_JOBS_REMAIN, OUTCOME_PARTLY_RESOLVED, Notice
 from sturdis.health.watch.notify import silence
+from sturdis.health.watch.notify.calls import CallFailure
 from sturdis.health.watch.notify.delivery import AlertDestination
 from sturdis.health.watch.notify.dispatch import WARMUP_CHECKS, DeploymentLabels, Dispatcher
 from sturdis.health.watch.rounds import CheckRound
@@ -95,6 +96,20 @@ def test_each_queue_has_its_own_incident(tmp_path):
         assert sorted(pager.open.values()) == ["hooks", "mails"]
         rounds(2, HOOKS)
         assert list(pager.open.values()) == ["hooks"]
+
+
+def test_resolved_incident_does_not_hide_a_rejected_alert(tmp_path, capsys):
+    pager = StandInPager()
+    with start_dispatcher(tmp_path, pager) as rounds:
+        rounds(2, MAILS)
+        pager.send = lambda _message, _incident: CallFailure("HTTP status 400", 400)
+        rounds(2, MAILS, HOOKS)
+        rounds(1, HOOKS)
+        capsys.readouterr()
+        assert pager.open
+        rounds(1, HOOKS)
+    assert not pager.open
+    assert "HTTP status 400" in capsys.readouterr().out
 
 
 def test_watcher_without_state_continues_and_resolves_old_incidents(tmp_path):

@@ -68,7 +68,7 @@ class BatchSender(Thread):
         }
         """The status for each kind and ID of notice that was rejected in its shortest form."""
         self.failure = ""
-        """The result of the last call."""
+        """Why the last call failed, or else why some notices are still queued."""
         self.is_overdue = False
         """Whether a call has outlasted its deadline, so that nobody should wait any longer."""
         self.is_cancelled = False
@@ -104,10 +104,12 @@ class BatchSender(Thread):
 
     def _resolve(self, batches: Sequence[NoticeBatch]) -> None:
         end = time.monotonic() + DEADLINE_SECONDS  # new alerts must not wait for a long cleanup
+        alert_failure = self.failure
         for batch in batches:
             resolve = partial(self.destination.resolve, batch.dedup_key)
             if time.monotonic() > end or self._call(resolve):
                 return
+            self.failure = alert_failure
             self.completed.put(batch)
 
     def _send(self, batch: NoticeBatch, notices: Sequence[Notice]) -> list[Notice]:
