@@ -63,7 +63,7 @@ def test_replica_is_not_taken_for_the_master_if_no_sentinel_reports_one(deployed
 
     listing = deployed.sturdis("queues")
     target = ("--context", deployed.cluster.context, "--spec", str(deployed.file))
-    change = sturdis("queues", "pause", "mails", "--yes", *target)
+    change = sturdis("queues", "pause", "mails", *target)
 
     assert "is a replica of 127.0.0.1:0" in listing.stderr
     assert error_code(change) == "target.replica"
