@@ -38,6 +38,11 @@ def test_parses_cluster_nodes():
     assert cluster.local_slots == [range(5461)]
 
 
+def test_replica_that_never_fails_over_does_not_protect_its_master():
+    cluster = parse(NODES.replace(" slave ", " slave,nofailover "))
+    assert "e7d1" in [node.id for node in cluster.masters_without_replicas]
+
+
 def test_run_writes_only_to_the_nodes_slots():
     cluster = parse(NODES)
     for _ in range(10):

@@ -65,7 +65,8 @@ class SlotMap(Struct, frozen=True):
     @property
     def masters_without_replicas(self) -> tuple[ClusterNode, ...]:
         """The masters without a replica that could take over."""
-        replicated_ids = {node.master for node in self.nodes if not node.is_failed}
+        candidates = (node for node in self.nodes if "nofailover" not in node.flags)
+        replicated_ids = {node.master for node in candidates if not node.is_failed}
         return tuple(node for node in self.masters if node.id not in replicated_ids)
 
     @property

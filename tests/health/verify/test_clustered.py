@@ -97,7 +97,7 @@ def test_reports_replicas_and_dead_masters(tmp_path):
         assert "role" not in verdicts, "a replica's address stands for the cluster"
         checked = json.loads(sturdis("verify", "--json", get_url(first)).stdout)["checks"]
         (served,) = (entry for entry in checked if entry["id"] == "slots.served")
-        alone = served["seen"].partition("without a replica: ")[2]
+        alone = served["seen"].partition("without a failover replica: ")[2]
         assert alone.split(", ") == sorted(
             (f"{LOOPBACK}:{node.port}" for node in (second, third)), key=alone.index
         )

@@ -49,7 +49,7 @@ def _check_slot_coverage(_spec: Spec, facts: ServerFacts) -> CheckResult:
         [node.address for node in slot_map.masters_without_replicas], MAX_NAMES_SHOWN
     )
     return warn_result(
-        f"{summary}, but there are masters without a replica: {unreplicated_masters}",
+        f"{summary}, but there are masters without a failover replica: {unreplicated_masters}",
         make_step(
             (
                 "give each master a replica on another machine. Start an empty server at "
