@@ -96,7 +96,7 @@ def parse_moment(text: str, now_ms: int | None = None) -> RequestedPoint:
         return BeforeFlush() if kind == "flushall" else BeforeBulkDeletion(kind)
     try:
         return AtTime(times.parse(text, now_ms))
-    except (ValueError, OverflowError) as error:
+    except ValueError as error:
         raise UsageError(
             "usage.moment",
             f"cannot read {text!r} as a time",

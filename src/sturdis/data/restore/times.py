@@ -22,8 +22,11 @@ _UTC_OFFSET_PATTERN = re.compile(
     r"(?:UTC|GMT)?(?P<sign>[+-])(?P<hours>\d\d?)(?::?(?P<minutes>\d\d))?"
 )
 
-_DOTTED_TIME_PATTERN = re.compile(r"(?:^|[T\s])\d\d?(?::\d\d)?[.,]\d")
+_DOTTED_TIME_PATTERN = re.compile(r"(?:^|[T\s]|^\d{4}-\d\d-\d\d.)\d\d?(?::\d\d)?[.,]\d")
 """Matches times like `14.02`, which `datetime.fromisoformat` parses as 14:00:00.02."""
+
+_DASHED_TIME_PATTERN = re.compile(r"\d{4}-\d\d-\d\d.\d\d-\d\d")
+"""Matches a date with a time like `14-02`, which it parses as 14:00 at UTC-02:00."""
 
 _EPOCH_PATTERN = re.compile(r"(?:(?P<seconds>[0-9]{10})|[0-9]{13})(?:[.,][0-9]+)?")
 
@@ -53,7 +56,13 @@ def parse(text: str, now_ms: int | None) -> int:
     Raises:
         ValueError: The text cannot be parsed. The message is shown to the user.
     """
-    text = _normalize_date(" ".join(text.split()))
+    try:
+        return _parse_normalized(_normalize_date(" ".join(text.split())), now_ms)
+    except OverflowError:
+        raise ValueError("it is out of range") from None
+
+
+def _parse_normalized(text: str, now_ms: int | None) -> int:
     if epoch := _EPOCH_PATTERN.fullmatch(text):
         return int(Decimal(text.replace(",", ".")) * (1000 if epoch["seconds"] else 1))
     match = _TIME_PATTERN.fullmatch(text)
@@ -63,7 +72,7 @@ def parse(text: str, now_ms: int | None) -> int:
         return now_ms
     if now_ms is not None and (age := _AGE_PATTERN.fullmatch(text)):
         return now_ms - round(parse_duration(age["duration"]) * 1000)
-    if _DOTTED_TIME_PATTERN.search(text):
+    if _DOTTED_TIME_PATTERN.search(text) or _DASHED_TIME_PATTERN.fullmatch(text):
         raise ValueError("hours, minutes and seconds must be separated by colons, as in 14:02:11")
     try:
         return _to_ms(datetime.fromisoformat(text))

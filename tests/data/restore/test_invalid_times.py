@@ -1,7 +1,8 @@
-"""A time in the style of a file name must not be read as a different time."""
+"""Times that `datetime` misreads or cannot represent are rejected."""
 
 import pytest
 
+from sturdis.data.restore import times
 from sturdis.data.restore.plan import parse_moment
 from sturdis.errors import UsageError
 
@@ -14,3 +15,8 @@ pytestmark = pytest.mark.pure
 def test_refuses_hours_and_minutes_that_are_not_separated_by_a_colon(text):
     with pytest.raises(UsageError, match="as a time"):
         parse_moment(text)
+
+
+def test_refuses_a_time_before_the_first_year():
+    with pytest.raises(ValueError, match="out of range"):
+        times.parse("0001-01-01T00:00:00+01:00", 0)
