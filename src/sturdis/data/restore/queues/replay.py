@@ -69,6 +69,8 @@ class _GapComparison:
     has_marks: bool
     """Whether the queue has restore markers on either side of the gap."""
     is_untraced: bool = False
+    may_lack_only_events: bool = False
+    """Whether a deleted events stream is the only sign that the queue went back."""
     done: Collection[bytes] = ()
     export_before: int | None = None
     export_after: int | None = None
@@ -268,9 +270,11 @@ class StreamReplay:
     ) -> None:
         existing = set(self._find_queues(link, discover_queues=False))
         for queue, comparison in comparisons.items():
-            comparison.went_back = comparison.went_back or _was_rolled_back(
-                link, queue, comparison.progress
-            )
+            if not comparison.went_back:
+                comparison.went_back = _was_rolled_back(link, queue, comparison.progress)
+                comparison.may_lack_only_events = _has_lost_only_events(
+                    link, queue, comparison.progress
+                )
             if comparison.went_back is False:
                 continue
             # Order matters: a job that runs concurrently on a live server must appear in its
@@ -287,6 +291,9 @@ class StreamReplay:
         """Resume replaying a queue after a gap. Return True if it lost any data."""
         lines = partial(self._iter_lines, comparison.export_after)
         went_back = bool(comparison.went_back)
+        if comparison.may_lack_only_events and not comparison.has_marks:
+            # See `QueueGapComparison.lacks_only_events`.
+            went_back &= not any(history.has_job(line) for _reference, line in lines())
         untraced = UntracedJobs()
         if went_back and comparison.is_untraced:
             untraced = classify_missing_jobs(
@@ -438,6 +445,15 @@ def _was_rolled_back(link: RedisConnection, queue: Queue, before: QueueCounters)
         last and not is_emptied and event_order(current.first_event) <= event_order(last)
     )
     return True if is_event_missing or retention.was_deleted(before, current) else None
+
+
+def _has_lost_only_events(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
+    """Return whether a queue has kept its ID counter, but its events stream is gone or new."""
+    with keyspace.using_database(link, queue.db or 0):
+        current = live.read_progress(link, queue)
+    is_new = event_order(current.first_event) > event_order(before.last_event)
+    is_deleted = bool(before.last_event) and (is_new or not current.last_event)
+    return is_deleted and current.last_id >= before.last_id
 
 
 def _has_incomplete_events(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
