@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from typing import Any
 
 import yaml
 from yaml.constructor import SafeConstructor
@@ -136,7 +137,7 @@ def _parse_objects(texts: Iterable[str]) -> Iterator[Manifest]:
                 yield document
 
 
-def _parse_documents(texts: Iterable[str]) -> Iterator[object]:
+def _parse_documents(texts: Iterable[str]) -> Iterator[Any]:
     """Yield the documents in YAML files, and the items of lists that kubectl has printed."""
     for text in texts:
         with suppress(*previous_render.PARSE_ERRORS):

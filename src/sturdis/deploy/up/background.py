@@ -230,5 +230,9 @@ def _query_status(server: LocalServerInfo) -> LocalServerStatus:
         return LocalServerStatus(server, f"{error.what}: {error.why}")
     if not isinstance(info, dict):
         return LocalServerStatus(server, "the server rejected the INFO command")
-    fields = ("uptime_in_seconds", "used_memory", "maxmemory")
-    return LocalServerStatus(server, "", *(replies.get_int_field(info, field) for field in fields))
+    return LocalServerStatus(
+        server,
+        seconds=replies.get_int_field(info, "uptime_in_seconds"),
+        memory=replies.get_int_field(info, "used_memory"),
+        limit=replies.get_int_field(info, "maxmemory"),
+    )
