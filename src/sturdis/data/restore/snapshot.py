@@ -24,6 +24,7 @@ from sturdis.data.restore.run import (
     RestoreSession,
     load_while_downloading,
     matches_minor_version,
+    require_loaded,
 )
 from sturdis.data.shared.copy_folder import CopyDestination
 from sturdis.errors import DataError, ServerError
@@ -83,6 +84,7 @@ def create_snapshot(
                 fetched,
                 temp_server,
             ):
+                require_loaded(temp_server)
                 keys = sum(temp_server.keys().values())
                 manifest = temp_server.rewrite()
             if manifest is None or manifest.base is None:
