@@ -3,6 +3,7 @@
 import contextlib
 import os
 import select
+import signal
 import socket
 import subprocess
 import threading
@@ -137,6 +138,39 @@ def test_interrupt_while_staging_changes_nothing(store, tmp_path):
         with pytest.raises(KeyboardInterrupt):
             run_replace(server, store, point, tell=interrupt)
         assert digest(server) == before
+
+
+class InterruptingProxy(TcpProxy):
+    """Interrupts the restore, and delays its keys until it has cleaned up or waits for them."""
+
+    def __init__(self, target):
+        super().__init__(target)
+        self.has_returned = threading.Event()
+        self.has_copied = threading.Event()
+        self._is_copying = False
+
+    def asks(self, sent):
+        if b"ABSTTL" in sent:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            self.has_returned.wait(1)
+            self._is_copying = True
+
+    def answers(self, _sent):
+        if self._is_copying:
+            self.has_copied.set()
+
+
+@pytest.mark.slow
+def test_interrupt_leaves_no_keys_that_were_still_on_their_way(store, tmp_path):
+    with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
+        conn.call("SET", "a", 1)
+        point = wait_until_stored(server)
+        with InterruptingProxy(server.port) as proxy:
+            with pytest.raises(KeyboardInterrupt):
+                run_replace(proxy, store, point)
+            proxy.has_returned.set()
+            proxy.has_copied.wait()
+        assert list(server.info("keyspace")) == ["db0"]
 
 
 def test_data_that_the_backup_lacks_is_never_replaced(store, tmp_path):

@@ -276,7 +276,8 @@ class _LiveServer:
             for db, spare in planned.spares.items():
                 transfer.select(db, spare)
                 for keys in transfer.scan_batches():
-                    transfer.copy(keys)
+                    with signals.defer_signals():  # keys in transit would outlive the cleanup
+                        transfer.copy(keys)
                     tell(CopyProgress("copying keys", log.count, total, "keys"))
                     next(pace)
 
