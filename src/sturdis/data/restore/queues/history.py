@@ -214,10 +214,6 @@ class QueueReplayState:
             job for job in old_jobs.values() if not _is_same_job(job, self.jobs.get(job.id))
         ]
         missing_jobs = [job for job in missing_jobs if job.id not in done]
-        # A generated ID can only be reused if the counter went backward.
-        successors = (self.jobs.get(job.id) for job in missing_jobs if job.has_generated_id)
-        if any(job and job.has_generated_id for job in successors):
-            went_back = True
         fate: LossStatus = "lost" if went_back or self._undo_removals else "vanished"
 
         for job in self._exclude_rescheduled(missing_jobs, old_schedulers):
@@ -253,6 +249,14 @@ class QueueReplayState:
         if not isinstance(line, JobLine) or (job := self.jobs.get(to_bytes(line.id))) is None:
             return False
         return job.timestamp == to_bytes(line.fields["timestamp"])
+
+    def is_id_reused(self, line: QueueRecord, done: Collection[bytes]) -> bool:
+        """Return whether the counter gave a later export's job the ID of a job not in `done`."""
+        if not isinstance(line, JobLine) or (job := self.jobs.get(to_bytes(line.id))) is None:
+            return False
+        if not job.has_generated_id or job.id in done or self.has_job(line):
+            return False
+        return identity.is_generated(job.id, line.fields.get("opts"))
 
     def forget_loaded(self, is_loaded: Callable[[bytes], bool]) -> None:
         """Before `resume`, drop the schedulers and the pause that a restart has not lost."""

@@ -294,6 +294,10 @@ class StreamReplay:
         if comparison.may_lack_only_events and not comparison.has_marks:
             # See `QueueGapComparison.lacks_only_events`.
             went_back &= not any(history.has_job(line) for _reference, line in lines())
+        # A generated ID can only be reused if the counter went backward.
+        went_back = went_back or any(
+            history.is_id_reused(line, comparison.done) for _reference, line in lines()
+        )
         untraced = UntracedJobs()
         if went_back and comparison.is_untraced:
             untraced = classify_missing_jobs(
