@@ -1,5 +1,6 @@
 """After a rollback of a Bull queue, a missing job may have survived and run."""
 
+import json
 from contextlib import ExitStack
 
 import pytest
@@ -33,3 +34,12 @@ def test_a_second_restore_does_not_repeat_jobs_that_survived_and_ran(env):
         env.catch_up()
         sturdis(*restore)
         assert env.unfinished("mails") == 18
+
+
+def test_missing_does_not_claim_that_untraced_jobs_have_not_run(env):
+    env.app(build_finish_script("mails", 10), "bull")
+    with env.backed_up():
+        result = sturdis("archive", "missing", env.url, env.address, "--json")
+
+    ran = {job: group["ran"] for group in json.loads(result.stdout) for job in group["ids"]}
+    assert ran["1"] == "unknown"

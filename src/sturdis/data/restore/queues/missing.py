@@ -155,7 +155,7 @@ def _group_missing_ids(
             gap = gaps[loss.time_ms] if loss.is_of_gap else _find_cause(loss, jobs.queue, deletions)
             run_status = (
                 "unknown"
-                if loss.fate == "vanished"
+                if loss.fate == "vanished" or (loss.may_have_run and loss.job.state != "active")
                 else RUN_STATUS_BY_STATE.get(loss.job.state, "no")
             )
             if gap is not None:
