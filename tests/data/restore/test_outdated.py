@@ -13,6 +13,7 @@ from sturdis.access.bullmq.rules import (
     compare_versions,
     prepare_for_restore,
 )
+from sturdis.data.restore.outdated.comparing import MAX_DIFFERENCES
 from sturdis.data.restore.outdated.verdicts import LaterEvents, QueueJudge
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue
@@ -120,6 +121,21 @@ def test_fails_the_status_without_a_lost_job_until_it_is_acknowledged(env):
         assert "is paused, but had been resumed" in status.stdout
         env.accept("--loss", summary["id"])
         env.await_current()
+    assert env.server.call("HEXISTS", "bull:mails:meta", "paused")
+
+
+@needs_servers
+def test_does_not_resume_a_queue_whose_removed_jobs_do_not_fit_the_report(env):
+    env.plant("bulk", MAX_DIFFERENCES // 2)
+    env.app("await add('mails'); await queue('mails').pause()")
+    saved = env.save()
+    env.app("await queue('bulk').drain(); await queue('mails').drain()")
+    env.app("await queue('mails').resume()")
+    env.plant("newer", 1)
+    with env.backup("--auto-restore"):
+        env.await_current()
+        env.come_back(saved=saved)
+        assert env.await_result()["state"] == "restored"
     assert env.server.call("HEXISTS", "bull:mails:meta", "paused")
 
 

@@ -116,7 +116,8 @@ class _Comparison:
         if len(self.items) < share * MAX_DIFFERENCES and self._size < share * MAX_CONTENT_BYTES:
             self.items[difference] = item
             self._size += len(formats.encode(item))
-        elif is_repeat:
+        # The jobs of a paused queue have not run again yet, so they can still be corrected.
+        elif is_repeat and not self._current.settings[difference.queue].is_paused:
             self.repeated += 1
         elif not difference.is_harmless:
             self.omitted += 1

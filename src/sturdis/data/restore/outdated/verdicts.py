@@ -374,7 +374,7 @@ def build_automatic_filter(
         if not difference.is_certain or difference.kind in ("finished", "removed", "scheduler"):
             return False
         if difference.kind == "pause" and not replacement.settings:
-            return difference.queue not in queues_with_repeats
+            return not report.omitted and difference.queue not in queues_with_repeats
         if replacement.job is None:
             return True
         return not (difference.was_active or may_have_run(replacement.job))
