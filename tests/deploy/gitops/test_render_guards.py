@@ -144,3 +144,12 @@ def test_no_environment_is_removed_without_confirmation(render, listed):
         assert read_output_files() == before
     assert render(spec, "--yes").returncode == 0
     assert not [path for path in read_output_files() if removed & {path.parent.name, path.stem}]
+
+
+@pytest.mark.slow
+def test_switching_to_an_environment_with_another_topology_needs_prepare(render):
+    spec = {"environments": {"prod": {}, "replicated": {"topology": "sentinel"}}}
+    render(spec, "--env", "replicated")
+    warnings = render(spec).stderr
+    assert "replicated to prod: this change replaces three servers with one" in warnings
+    assert "--prepare --env prod" in warnings

@@ -51,11 +51,9 @@ def check_environments(
     is_chart = plan.sums_path == chart.checksum_file_path(file)
     deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
     pairs = [(environment, environment) for environment in deployments]
-    old, new = (
-        previous_render.get_selected_environment(name, files) for files in (found, rendered)
-    )
-    if old and new and old != new:
-        pairs.append((old, new))
+    if switch := previous_render.find_environment_switch(name, found, rendered):
+        pairs.append(switch)
+        old, new = switch
         warning = (
             f"the deployed environment changes from {old} to {new}\n"
             "if that is not intended, select the environment with --env or gitops.environment"

@@ -57,6 +57,14 @@ def get_selected_environment(name: str, files: Mapping[str, str]) -> str | None:
         return None
 
 
+def find_environment_switch(
+    name: str, found: Mapping[str, str], rendered: Mapping[str, str]
+) -> tuple[str, str] | None:
+    """Return the environments that the old and the new files deploy, if they differ."""
+    old, new = (get_selected_environment(name, files) for files in (found, rendered))
+    return (old, new) if old and new and old != new else None
+
+
 def _load_yaml(text: str) -> Any:
     return yaml.load(text, Loader=tree.YAML_LOADER)  # noqa: S506  a safe loader, in C
 

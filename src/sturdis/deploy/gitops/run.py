@@ -94,7 +94,9 @@ def _build_plan(
     policy_warnings = tree.check_network_policies(
         file, _read_files(folder, tree.policy_paths(file))
     )
-    topology_warnings = topology.iter_warnings(file, existing, commands) if plan.changes else ()
+    topology_warnings = (
+        topology.iter_warnings(file, existing, commands, rendered) if plan.changes else ()
+    )
     image_warnings = guards.check_image_versions(
         *(deployment.spec for deployment in (file.base, *file.environments.values()))
     )

@@ -13,27 +13,37 @@ from sturdis.model.spec.file import SpecFile
 RUNBOOK = "docs/move-or-scale.md#with-git-and-argo-cd"
 
 
-def iter_warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> Iterator[str]:
+def iter_warnings(
+    file: SpecFile,
+    found: Mapping[str, str],
+    commands: Commands,
+    rendered: Mapping[str, str] | None = None,
+) -> Iterator[str]:
     """Yield a warning for each previously rendered deployment that needs `apply --prepare`.
 
     Args:
         file: The config file.
         found: Contents of the existing tree or chart files, keyed by path.
         commands: Builds suggested commands for this config.
+        rendered: The new files, which may deploy another environment.
     """
-    for name, deployment in (
-        dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
-    ).items():
-        before = previous_render.load_stateful_set(file.base.spec.name, name, found)
-        spec = objects.ensure_sentinel_password(deployment.spec)
-        env_args = ("--env", name) if file.environments else ()
+    name = file.base.spec.name
+    deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
+    pairs = [(environment, environment) for environment in deployments]
+    if switch := previous_render.find_environment_switch(name, found, rendered or {}):
+        pairs.append(switch)
+    for old, new in pairs:
+        label = new if old == new else f"{old} to {new}"
+        before = previous_render.load_stateful_set(name, old, found)
+        spec = objects.ensure_sentinel_password(deployments[new].spec)
+        env_args = ("--env", new) if file.environments else ()
         prepare = commands.sturdis("apply", "--prepare", *env_args)
         with suppress(
             *previous_render.PARSE_ERRORS
         ):  # edited by hand, which the plan already reports
             if before and metadata.is_rendered(before):
                 for warning in _deployment_warnings(spec, before, prepare):
-                    yield f"{name}: {warning}"
+                    yield f"{label}: {warning}"
 
 
 def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator[str]:
