@@ -147,6 +147,13 @@ def test_no_environment_is_removed_without_confirmation(render, listed):
 
 
 @pytest.mark.slow
+def test_warns_of_an_environment_without_a_password(render):
+    environments = {"stage": {}, "prod": {"access": {"passwordSecret": None}}}
+    result = render({"access": {"passwordSecret": "auth"}, "environments": environments})
+    assert re.findall(r"warning: (.*) has no password", result.stderr) == ["prod: redis"]
+
+
+@pytest.mark.slow
 def test_switching_to_an_environment_with_another_topology_needs_prepare(render):
     spec = {"environments": {"prod": {}, "replicated": {"topology": "sentinel"}}}
     render(spec, "--env", "replicated")

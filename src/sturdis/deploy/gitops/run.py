@@ -103,7 +103,7 @@ def _build_plan(
     plan = replace(
         plan,
         warnings=(
-            *get_access_warnings(file.base.spec),
+            *_iter_access_warnings(file),
             *image_warnings,
             *policy_warnings,
             *topology_warnings,
@@ -124,6 +124,16 @@ def _build_plan(
             plan, problems=(*plan.problems, *_find_takeover_problems(folder, file, commands))
         )
     return guards.check_environments(plan, file, existing, rendered) if plan.changes else plan
+
+
+def _iter_access_warnings(file: SpecFile) -> Iterable[str]:
+    """Yield the base config's password warnings, and those that only an environment has."""
+    shared = list(get_access_warnings(file.base.spec))
+    yield from shared
+    for name, deployment in file.environments.items():
+        for warning in get_access_warnings(deployment.spec):
+            if warning not in shared:
+                yield f"{name}: {warning}"
 
 
 def _find_takeover_problems(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:
