@@ -239,8 +239,6 @@ class EventStreamSummary(Struct, frozen=True):
     """Jobs added before the reference entry and processed after it."""
     was_cleaned: bool = False
     """Whether `clean` has removed jobs since the reference entry. Its event lists no job IDs."""
-    was_deleted: bool = False
-    """Whether the stream is gone, or was created anew after the reference entry."""
 
 
 def summarize_events_since(
@@ -251,21 +249,17 @@ def summarize_events_since(
     `entries` must begin at or before `since`, or else with the stream's oldest entry.
     """
     has_entry = False
-    has_earlier_entry = False
+    is_complete = is_untrimmed
     later_events = []
     for entry, fields in entries:
         has_entry |= entry == since
-        has_earlier_entry |= entry <= since
+        is_complete |= entry <= since
         if entry > since:
             kind = to_text(fields.get(b"event", b""))
             later_events.append(Event("-".join(map(str, entry)), kind, fields.get(b"jobId"), {}))
-    is_complete = is_untrimmed or has_earlier_entry
+    was_cleaned = any(event.kind == "cleaned" for event in later_events)
     return EventStreamSummary(
-        has_entry=has_entry,
-        is_complete=is_complete,
-        ran=find_finished_jobs(later_events if is_complete else ()),
-        was_cleaned=any(event.kind == "cleaned" for event in later_events),
-        was_deleted=is_untrimmed and not has_earlier_entry,
+        has_entry, is_complete, find_finished_jobs(later_events if is_complete else ()), was_cleaned
     )
 
 
@@ -297,17 +291,6 @@ class QueueGapComparison(Struct, kw_only=True):
     """For a queue without events, the jobs that the server is known to have started with."""
     has_older_snapshot: bool = False
     """Whether the server is known to have started from data that lacked the newer jobs."""
-    has_marks: bool = False
-    """Whether the queue has restore markers, so that its surviving jobs may be restored ones."""
-
-    @property
-    def lacks_only_events(self) -> bool:
-        """Whether the events stream was deleted on its own, as users do to free memory.
-
-        An older snapshot would have older events, and a deleted queue would have no old jobs.
-        """
-        has_kept_jobs = self.survivors > 0 and not (self.has_marks or self.lacks_job_not_due)
-        return self.events is not None and self.events.was_deleted and has_kept_jobs
 
     @property
     def is_continuous(self) -> bool:
@@ -323,7 +306,7 @@ class QueueGapComparison(Struct, kw_only=True):
             self.counter_fell,
             self.has_reused_id,
             self.has_older_snapshot,
-            lacks_event and not self.lacks_only_events,
+            lacks_event,
         )
         return not self.is_continuous and any(signs)
 
@@ -375,8 +358,6 @@ def _evaluate_queue(
         return "intact", "it had only finished jobs"
     if queue.was_rolled_back:
         return "lost", "it was deleted or rolled back"
-    if queue.lacks_only_events:
-        return "unknown", "it kept some jobs, but its events were deleted"
 
     # The queue alone is inconclusive, so use evidence from the rest of the server.
     if has_old_data:

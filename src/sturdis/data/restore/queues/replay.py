@@ -70,7 +70,7 @@ class _GapComparison:
     """Whether the queue has restore markers on either side of the gap."""
     is_untraced: bool = False
     may_lack_only_events: bool = False
-    """Whether a deleted events stream is the only sign that the queue went back."""
+    """Whether the events stream is gone or new, although the ID counter has not decreased."""
     done: Collection[bytes] = ()
     export_before: int | None = None
     export_after: int | None = None
@@ -270,11 +270,9 @@ class StreamReplay:
     ) -> None:
         existing = set(self._find_queues(link, discover_queues=False))
         for queue, comparison in comparisons.items():
-            if not comparison.went_back:
-                comparison.went_back = _was_rolled_back(link, queue, comparison.progress)
-                comparison.may_lack_only_events = _has_lost_only_events(
-                    link, queue, comparison.progress
-                )
+            comparison.went_back = comparison.went_back or _was_rolled_back(
+                link, queue, comparison.progress
+            )
             if comparison.went_back is False:
                 continue
             # Order matters: a job that runs concurrently on a live server must appear in its
@@ -282,6 +280,9 @@ class StreamReplay:
             if queue in existing:
                 comparison.export_after = self._export(link, queue)
                 comparison.is_untraced = _has_incomplete_events(link, queue, comparison.progress)
+                comparison.may_lack_only_events = _may_lack_only_events(
+                    link, queue, comparison.progress
+                )
                 comparison.has_marks |= _has_restore_marks(link, queue)
             comparison.done = _find_finished_since(link, queue, comparison.progress)
 
@@ -290,12 +291,11 @@ class StreamReplay:
     ) -> bool:
         """Resume replaying a queue after a gap. Return True if it lost any data."""
         lines = partial(self._iter_lines, comparison.export_after)
-        went_back = bool(comparison.went_back)
+        # Users delete the events to free memory. Old jobs then survive, and others may have run.
         if comparison.may_lack_only_events and not comparison.has_marks:
-            # See `QueueGapComparison.lacks_only_events`.
-            went_back &= not any(history.has_job(line) for _reference, line in lines())
+            comparison.is_untraced |= any(history.has_job(line) for _reference, line in lines())
         # A generated ID can only be reused if the counter went backward.
-        went_back = went_back or any(
+        went_back = comparison.went_back or any(
             history.is_id_reused(line, comparison.done) for _reference, line in lines()
         )
         untraced = UntracedJobs()
@@ -451,7 +451,7 @@ def _was_rolled_back(link: RedisConnection, queue: Queue, before: QueueCounters)
     return True if is_event_missing or retention.was_deleted(before, current) else None
 
 
-def _has_lost_only_events(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
+def _may_lack_only_events(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
     """Return whether a queue has kept its ID counter, but its events stream is gone or new."""
     with keyspace.using_database(link, queue.db or 0):
         current = live.read_progress(link, queue)

@@ -371,7 +371,7 @@ class JobInventory:
         query = "SELECT stream FROM parts WHERE db = ? AND key = ?"
         row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
         if row is None or row[0] is None:
-            return EventStreamSummary(is_complete=row is None, was_deleted=row is None)
+            return EventStreamSummary(is_complete=row is None)
         stream = SnapshotKey.from_rdb(row[0])
         last, is_untrimmed = stream.stream_state()
         if last <= since:  # this holds even if all entries were trimmed
@@ -437,7 +437,6 @@ def compare(
         counter_fell=after.get_id_counter(queue) < before.get_id_counter(queue),
         events=after.events_since(queue, since) if since else None,
         had_only_finished=not before.has_unfinished(queue),
-        has_marks=after.has_marks(queue),
     )
     if comparison.is_continuous and comparison.events:
         comparison.was_drained = (

@@ -8,8 +8,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing
 from itertools import islice
 
-from msgspec.structs import replace
-
 from sturdis.access.bullmq import events, reader
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
@@ -78,20 +76,16 @@ class _LiveInventory(JobInventory):
         with keyspace.using_database(link, queue.db or 0):
             last = events.read_extent(link, queue).last
             if event_sort_key(last) <= since:
-                return EventStreamSummary(
-                    has_entry=event_sort_key(last) == since, was_deleted=not last
-                )
+                return EventStreamSummary(has_entry=event_sort_key(last) == since)
             new_events = events.read_range(link, queue, verb="XRANGE", first=start, last=last)
             entries: list[tuple[EventId, Mapping[bytes, bytes]]] = [
                 (event_sort_key(event.id), event.fields) for event in new_events
             ]
             # Read again, because the stream can be trimmed concurrently.
             extent = events.read_extent(link, queue)
-        has_earlier_entry = bool(extent.first) and event_sort_key(extent.first) <= since
-        if not (extent.is_untrimmed or has_earlier_entry):
+        if not extent.is_untrimmed and not (extent.first and event_sort_key(extent.first) <= since):
             return EventStreamSummary(is_complete=False)
-        summary = losses.summarize_events_since(since, entries, is_untrimmed=True)
-        return replace(summary, was_deleted=not has_earlier_entry)
+        return losses.summarize_events_since(since, entries, is_untrimmed=True)
 
 
 def find_lost_queues(
