@@ -160,3 +160,38 @@ def test_switching_to_an_environment_with_another_topology_needs_prepare(render)
     warnings = render(spec).stderr
     assert "replicated to prod: this change replaces three servers with one" in warnings
     assert "--prepare --env prod" in warnings
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "second"), [((), ("--helm",)), (("--helm",), ())])
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({}, []),
+        ({"namespace": "other"}, ["redis/redis changes to"]),
+        ({"engine": {"image": "redis:7.0.15"}}, ["cannot read"]),
+    ],
+)
+def test_warns_if_a_chart_and_a_tree_cannot_share_their_data(home, first, second, change, expected):
+    for spec, options in (({}, first), (change, second)):
+        (home / "sturdis.yaml").write_text(json.dumps(GIT | spec))
+        result = sturdis("render", "-o", "out", *options)
+
+    assert result.returncode == 0
+    pattern = r"if this replaces .*(redis/redis changes to|cannot read)"
+    assert set(re.findall(pattern, result.stderr)) == set(expected)
+
+
+@pytest.mark.slow
+def test_does_not_warn_if_every_environment_sets_a_password(render):
+    result = render({"environments": {"prod": {"access": {"passwordSecret": "auth"}}}})
+    assert "has no password" not in result.stderr
+
+
+@pytest.mark.slow
+def test_rename_is_noticed_in_a_checkout_with_windows_line_endings(render):
+    assert render({}).returncode == 0
+    for path in Path("out").rglob("rendered.sha256"):
+        path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))
+
+    assert render({"name": "jobs"}).returncode == 2

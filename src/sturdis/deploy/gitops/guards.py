@@ -80,6 +80,26 @@ def check_environments(
     return replace(plan, warnings=tuple(dict.fromkeys(plan.warnings)))
 
 
+def check_other_form(
+    plan: RenderPlan, file: SpecFile, folder: str, found: Mapping[str, str]
+) -> RenderPlan:
+    """Warn if a new chart could not take over the data of the tree in `folder`, or the reverse.
+
+    These are only warnings, because the two can also be separate deployments.
+    """
+    compared = replace(plan, problems=())
+    deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
+    for environment, deployment in deployments.items():
+        old = previous_render.load_stateful_set(file.base.spec.name, environment, found)
+        before = _summarize_stateful_set(old)
+        after = _summarize_stateful_set(objects.deployment(deployment.spec)["statefulset.yaml"])
+        if before and after:
+            compared = _check_data_safety(compared, environment, before, after)
+            compared = check_image_change(compared, before.image, after.image, f"{environment}: ")
+    warnings = (f"if this replaces {folder}, then in {problem}" for problem in compared.problems)
+    return replace(plan, warnings=(*plan.warnings, *warnings))
+
+
 def check_image_change(plan: RenderPlan, old: str, new: str, prefix: str = "") -> RenderPlan:
     """Report an error if the new image cannot read the existing data, or a note if risky."""
     move = servers.evaluate_image_change(old, new)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sturdis.access.local import files
 from sturdis.deploy.gitops import chart, compose, guards, handwritten, topology, tree
 from sturdis.deploy.gitops.tree import FileChange, RenderPlan
-from sturdis.errors import OutputError, SpecError
+from sturdis.errors import FormatError, OutputError, SpecError
 from sturdis.model import formats
 from sturdis.model.commands import Commands, shell_command
 from sturdis.model.render import operators
@@ -119,6 +119,12 @@ def _build_plan(
         plan = replace(plan, problems=(*plan.problems, problem))
     if sums_path not in existing:
         plan = guards.check_for_rename(plan, origin, _read_sibling_checksums(folder, sums_path))
+        (other_path,) = {tree.checksum_file_path(file), chart.checksum_file_path(file)} - {
+            sums_path
+        }
+        with suppress(OutputError, FormatError):  # this render does not touch those files
+            other_files = _read_existing_files(folder, {}, other_path)
+            plan = guards.check_other_form(plan, file, other_path.rpartition("/")[0], other_files)
     if sums_path not in existing and sums_path == tree.checksum_file_path(file):
         plan = replace(
             plan, problems=(*plan.problems, *_find_takeover_problems(folder, file, commands))
@@ -127,13 +133,14 @@ def _build_plan(
 
 
 def _iter_access_warnings(file: SpecFile) -> Iterable[str]:
-    """Yield the base config's password warnings, and those that only an environment has."""
-    shared = list(get_access_warnings(file.base.spec))
-    yield from shared
-    for name, deployment in file.environments.items():
+    """Yield each password warning, with its environments unless all of them have it."""
+    deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
+    environments: dict[str, list[str]] = {}
+    for name, deployment in deployments.items():
         for warning in get_access_warnings(deployment.spec):
-            if warning not in shared:
-                yield f"{name}: {warning}"
+            environments.setdefault(warning, []).append(name)
+    for warning, names in environments.items():
+        yield warning if len(names) == len(deployments) else f"{', '.join(names)}: {warning}"
 
 
 def _find_takeover_problems(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:

@@ -48,7 +48,7 @@ CHECKSUM_FILENAME = "rendered.sha256"
 FORMAT_LINE = f"# format: {formats.FIRST_VERSION}\n"
 """First line of the checksum file: a comment that holds the tree's format version."""
 
-SPEC_PATH_PATTERN = re.compile(r"(?m)^# spec: (.*)\n")
+SPEC_PATH_PATTERN = re.compile(r"(?m)^# spec: (.*?)\r?\n")
 """Matches the config path in a checksum file, used to detect a renamed deployment."""
 
 NETWORK_POLICY_FILENAME = "networkpolicy.yaml"

@@ -1,8 +1,8 @@
 """Locate a directory in its Git work tree, so Argo CD can find the rendered files."""
 
 import os
+import re
 from pathlib import Path
-from urllib.parse import urlsplit, urlunsplit
 
 from msgspec import Struct
 
@@ -107,7 +107,4 @@ def _git_error(folder: Path, why: str) -> SpecError:
 
 def _strip_credentials(address: str) -> str:
     """Remove the credentials from an HTTP URL, so that tokens are not committed to Git."""
-    if not address.startswith(("http://", "https://")):
-        return address
-    parts = urlsplit(address)
-    return urlunsplit(parts._replace(netloc=parts.netloc.rpartition("@")[2]))
+    return re.sub(r"^(https?://)[^/]*@", r"\1", address)
