@@ -10,7 +10,14 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize(
-    "text", ["2027-01-02-14-02", "2027-01-02 14-02", "2027-01-02_14.02", "2027-01-02-14.02"]
+    "text",
+    [
+        "2027-01-02-14-02",
+        "2027-01-02 14-02",
+        "20270102T14-02",
+        "2027-01-02_14.02",
+        "2027-01-02-14.02",
+    ],
 )
 def test_refuses_hours_and_minutes_that_are_not_separated_by_a_colon(text):
     with pytest.raises(UsageError, match="as a time"):

@@ -25,7 +25,7 @@ _UTC_OFFSET_PATTERN = re.compile(
 _DOTTED_TIME_PATTERN = re.compile(r"(?:^|[T\s]|^\d{4}-\d\d-\d\d.)\d\d?(?::\d\d)?[.,]\d")
 """Matches times like `14.02`, which `datetime.fromisoformat` parses as 14:00:00.02."""
 
-_DASHED_TIME_PATTERN = re.compile(r"\d{4}-\d\d-\d\d.\d\d-\d\d")
+_DASHED_TIME_PATTERN = re.compile(r"\d{4}-?\d\d-?\d\d.\d\d-\d\d")
 """Matches a date with a time like `14-02`, which it parses as 14:00 at UTC-02:00."""
 
 _EPOCH_PATTERN = re.compile(r"(?:(?P<seconds>[0-9]{10})|[0-9]{13})(?:[.,][0-9]+)?")
