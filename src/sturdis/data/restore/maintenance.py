@@ -95,7 +95,8 @@ def run_maintenance(request: MaintenanceRequest) -> MaintenanceResult:
             outcome.is_damaged = outcome.needs_full_resync = True
         elif outcome.proven is None:
             outcome.obstacle = schedule.describe_failure(error)
-        if error.code in CANNOT_SNAPSHOT_CODES:
+        is_snapshot_rejected = outcome.proven is not None and error.code == "data.not_proven"
+        if error.code in CANNOT_SNAPSHOT_CODES or is_snapshot_rejected:
             with suppress(SturdisError):
                 outcome.needs_full_resync = _has_writes_since_snapshot(store)
     return outcome

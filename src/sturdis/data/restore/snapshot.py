@@ -3,7 +3,9 @@
 `archive snapshot` creates one locally. In a cluster, the nightly restore test creates it.
 """
 
+import mmap
 import os
+import re
 from collections import deque
 from collections.abc import Iterable
 
@@ -17,7 +19,7 @@ from sturdis.data.archive.layout import Chain, SnapshotRecord, StreamPosition, S
 from sturdis.data.archive.segments import SnapshotUpload
 from sturdis.data.archive.stores.store import Store, exists
 from sturdis.data.archive.stream.primary import ReplicationConnection
-from sturdis.data.restore.fetching import ProgressCallback
+from sturdis.data.restore.fetching import INCREMENT_FILENAME, ProgressCallback
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import (
     RestoreRequest,
@@ -36,6 +38,8 @@ NO_EXPIRY_ARGS = ("--replicaof", "127.0.0.1 0")
 """Server flags that disable key expiry by replicating from a nonexistent master.
 
 The data is historical, and a later PERSIST or EXPIRE command might extend a key's TTL."""
+
+_SCRIPT_CALL_PATTERN = re.compile(rb"\*\d+\r\n\$\d\r\nEVAL(?:SHA)?\r\n", re.IGNORECASE)
 
 
 class SnapshotResult(Struct, frozen=True):
@@ -85,6 +89,7 @@ def create_snapshot(
                 temp_server,
             ):
                 require_loaded(temp_server)
+                _reject_replicated_scripts(files, fetched.record.server)
                 keys = sum(temp_server.keys().values())
                 manifest = temp_server.rewrite()
             if manifest is None or manifest.base is None:
@@ -99,6 +104,31 @@ def create_snapshot(
             origin = SnapshotOrigin(version, keys, fetched.record.address)
             size = _upload_snapshot(store, selection.chain, last, origin=origin, content=content)
     return SnapshotResult(last.head.time_ms, size, fetched.segments, last.head.end)
+
+
+def _reject_replicated_scripts(files: CopyDestination, source: str) -> None:
+    """Refuse a stream that has scripts instead of their writes, as only Redis 6 can send.
+
+    The server sends each script once, and then only its hash. A snapshot cannot store scripts, so
+    later writes could not be replayed from it.
+
+    Raises:
+        DataError: `data.not_proven`.
+    """
+    version = servers.parse_server_version(source)
+    increment = files.parts / os.fsdecode(INCREMENT_FILENAME)
+    if version is None or not version.is_too_old or not increment.stat().st_size:
+        return
+    with increment.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        if _SCRIPT_CALL_PATTERN.search(data) is None:
+            return
+    raise DataError(
+        "data.not_proven",
+        "no snapshot was created",
+        why=f"{source} replicates Lua scripts instead of their writes, so later writes could not "
+        "be restored from a new snapshot",
+        do="set lua-replicate-commands to yes on the server, which is the default",
+    )
 
 
 def snapshot_replica(
