@@ -11,6 +11,7 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation, storage
+from sturdis.data.archive.exports.journal import recorder
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, JournalRecorder
 from sturdis.data.archive.exports.journal.rereader import ChangeReader
@@ -19,6 +20,7 @@ from sturdis.data.archive.exports.run import EventsMissedNotice
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.bullmq.queues import Queue
 from tests import matrix
+from tests.support.export_sites import build_add_script, build_finish_script
 from tests.support.journals import JournalBackup, node_application
 from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
 
@@ -348,6 +350,23 @@ def test_saves_new_jobs_after_the_clock_was_set_back(server, app, tmp_path):
         server.call("FLUSHALL")
         (loss,) = export_creation.create_export(direct, store, HOUR_MS, journal=journal).losses
     assert loss.jobs == 3
+
+
+def test_jobs_that_finished_behind_a_backlog_of_events_are_not_lost(
+    server, app, tmp_path, monkeypatch
+):
+    store = open_store(str(tmp_path / "store"))
+    direct = at_address(f"redis://{LOOPBACK}:{server.port}")
+    app(build_add_script(30))
+    export_creation.create_export(direct, store, HOUR_MS)
+    progress = ("XADD", "bull:mails:events", "*", "event", "progress", "jobId", 1, "data", 50)
+    server.call_all([progress] * 9000)
+    app(build_finish_script(30))
+    monkeypatch.setattr(recorder, "MAX_READ_SECONDS", -1)  # one page for each sync
+    pace = replace(DEFAULT_INTERVALS, read_seconds=3600)
+    with closing(JournalRecorder(direct, store, lambda _notice: None, pace)) as journal:
+        record = export_creation.create_export(direct, store, HOUR_MS, journal=journal)
+    assert not record.losses
 
 
 def test_round_trips_do_not_grow_with_queue_count(server, app):

@@ -67,6 +67,9 @@ METERED_INTERVALS = PollIntervals(15.0, 60.0)
 MAX_READ_GAP_SECONDS = 2.0
 """If events go unread for longer than this, deleted jobs may have run before the deletion."""
 
+MAX_READ_SECONDS = 10.0
+"""How long a backlog of events may delay polls and exports."""
+
 MAX_RESTART_SECONDS = 60.0
 """Maximum outage duration to treat as a restart or failover when the run ID changes.
 
@@ -140,6 +143,8 @@ class JournalRecorder:
         """Queues known or suspected to have lost jobs since the last export."""
         self._busy: set[Queue] = set()
         """Queues with job changes in the last read. The next read checks that they still exist."""
+        self._backlogged: set[Queue] = set()
+        """Queues that still had unread events after the last read."""
         self._last_ids: dict[Queue, int] = {}
         self._has_searched = False
         self._run_ids: Sequence[str] = ()
@@ -181,7 +186,7 @@ class JournalRecorder:
                 self._follower.follow(self._to_server_queue(name), cursor)
 
     def sync(self) -> frozenset[Queue] | None:
-        """Store all events up to now. Return the followed queues, or None on failure."""
+        """Store all events up to now. Return the queues that caught up, or None on failure."""
         with self._changed:
             self._syncs_requested += 1
             ticket = self._syncs_requested
@@ -355,7 +360,7 @@ class JournalRecorder:
             has_events = (is_read_due or is_syncing) and self._read(masters)
             had_events |= has_events
             if is_syncing:
-                followed = self._follower.queues - self._skipped_queues.keys()
+                followed = self._follower.queues - self._skipped_queues.keys() - self._backlogged
                 self._finish_sync(ticket, frozenset(map(self._to_stored_queue, followed)))
             if is_last:
                 return
@@ -403,9 +408,9 @@ class JournalRecorder:
             self._changed.notify_all()
 
     def _read(self, masters: Masters) -> bool:
-        """Record pending events for at most ten seconds. Return whether there were any."""
+        """Record pending events for `MAX_READ_SECONDS`. Return whether there were any."""
         has_events = False
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + MAX_READ_SECONDS
         while True:
             started_at = time.monotonic()
             cursors = dict(self._follower.cursors)
@@ -413,7 +418,8 @@ class JournalRecorder:
             is_blind = time.monotonic() - self._current_at > MAX_READ_GAP_SECONDS
             postponed = self._record(masters, batches, cursors, is_blind=is_blind)
             has_events |= bool(batches)
-            if not any(batch.has_more for batch in batches):
+            self._backlogged = {batch.queue for batch in batches if batch.has_more}
+            if not self._backlogged:
                 self._current_at = started_at
                 break
             if started_at > deadline:
