@@ -11,6 +11,7 @@ from sturdis.model.rdb.records import STRING, read
 from sturdis.model.rdb.salvage import apply_evidence, salvage
 from tests.model.rdb import bases
 from tests.model.rdb.damaging import KINDS, PAGE, SECTOR, find_spurious_records, make_rng, records
+from tests.model.rdb.handmade import SELECT_0, jobs, rdb, string
 from tests.support.rdb_samples import COMMANDS, EMBEDDED_ONLY
 from tests.support.running import SERVERS
 from tests.support.servers import start_server
@@ -439,3 +440,12 @@ def test_no_key_is_kept_without_its_expiry(server, neighbour):
     """BullMQ would wait for ever for a lock that stays."""
     truth, salvaged = _damage_before_lock(bases.write(server).jobs, neighbour)
     assert not find_spurious_records(salvaged, truth)
+
+
+@pytest.mark.pure
+def test_salvaged_rdb_drops_the_replication_id_and_keeps_other_metadata():
+    version = b"\xfa" + string(b"redis-ver") + string(b"7.2.0")
+    replication_id = b"\xfa" + string(b"repl-id") + string(b"5a" * 20)
+    truncated = rdb(b"REDIS0011", version, replication_id, SELECT_0, jobs(range(20)))[:-100]
+    repaired = b"".join(writer.write(truncated, salvage(truncated)))
+    assert repaired.startswith(b"REDIS0011" + version + SELECT_0)

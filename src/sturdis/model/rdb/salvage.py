@@ -187,6 +187,9 @@ _GLOBAL_OPCODES = frozenset(
     (records.AUX, records.FUNCTION, records.MODULE_AUX, layouts.HASH_TEMPLATE, layouts.SLOT_IMPORT)
 )
 
+_REPLICATION_ID_START = bytes((records.AUX,)) + b"\x07repl-id"
+"""This record is dropped. With it, replication would resume as if no key were missing."""
+
 
 class _RecordCollector:
     """Groups an RDB's records and gaps by database."""
@@ -232,7 +235,8 @@ class _RecordCollector:
             self._select(item)
         elif item.kind in _GLOBAL_OPCODES:
             is_head = len(self._databases) == 1 and not database.keys
-            (self.head if is_head else self.tail).append((item.start, item.end))
+            if not self._data[item.start : item.end].startswith(_REPLICATION_ID_START):
+                (self.head if is_head else self.tail).append((item.start, item.end))
         elif item.kind != records.EOF:
             database.add(item)
             if item.key is not None:
