@@ -13,6 +13,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation, storage
 from sturdis.data.archive.exports.journal import recorder
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
+from sturdis.data.archive.exports.journal.change_poller import ChangePoller
 from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, JournalRecorder
 from sturdis.data.archive.exports.journal.rereader import ChangeReader
 from sturdis.data.archive.exports.journal.segments import JournalBlock
@@ -20,7 +21,7 @@ from sturdis.data.archive.exports.run import EventsMissedNotice
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.bullmq.queues import Queue
 from tests import matrix
-from tests.support.export_sites import build_add_script, build_finish_script
+from tests.support.export_sites import build_add_script, build_finish_script, seed_jobs
 from tests.support.journals import JournalBackup, node_application
 from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
 
@@ -367,6 +368,18 @@ def test_jobs_that_finished_behind_a_backlog_of_events_are_not_lost(
     with closing(JournalRecorder(direct, store, lambda _notice: None, pace)) as journal:
         record = export_creation.create_export(direct, store, HOUR_MS, journal=journal)
     assert not record.losses
+
+
+def test_one_poll_finds_new_queues_among_many_keys_with_similar_names(server):
+    server.call_all([("HSET", f"user:{number}:meta", "name", "x") for number in range(3000)])
+    names = {f"tenant-{number}" for number in range(20)}
+    for name in names:
+        seed_jobs(server, name, 1)
+    poller = ChangePoller()
+    with at_address(f"redis://{LOOPBACK}:{server.port}").link() as link, Masters(link) as masters:
+        poller.has_changed(masters, had_events=False)
+        found = {snapshot.queue.name for snapshot in poller.scan_new_queues(masters, ())}
+    assert found == names
 
 
 def test_round_trips_do_not_grow_with_queue_count(server, app):

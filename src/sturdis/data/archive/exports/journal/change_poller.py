@@ -191,12 +191,19 @@ class ChangePoller:
                         )
                         unknown = {*filter(None, names)}.difference(known, self._non_queues)
                         on_master = [queue for queue in unknown if masters.owns_queue(name, queue)]
-                        snapshots = self._inspect_queues(
-                            conn, on_master[: queues.SNAPSHOT_BATCH_SIZE]
-                        )
+                        snapshots = self._inspect_in_batches(conn, on_master)
                     case _:
                         snapshots = []
             yield from snapshots
+
+    def _inspect_in_batches(self, conn: RedisConnection, names: list[Queue]) -> list[QueueSnapshot]:
+        snapshots = []
+        for start in range(0, len(names), queues.SNAPSHOT_BATCH_SIZE):
+            batch = names[start : start + queues.SNAPSHOT_BATCH_SIZE]
+            snapshots += self._inspect_queues(conn, batch)
+            if len(self._non_queues) >= MAX_NON_QUEUE_NAMES:  # every scan would repeat the rest
+                break
+        return snapshots
 
     def _inspect_queues(self, conn: RedisConnection, names: list[Queue]) -> list[QueueSnapshot]:
         try:
