@@ -1,7 +1,9 @@
 """Times that `datetime` misreads or cannot represent are rejected."""
 
+import click
 import pytest
 
+from sturdis.cli.shared.durations import parse_timestamp
 from sturdis.data.restore import times
 from sturdis.data.restore.plan import parse_moment
 from sturdis.errors import UsageError
@@ -22,6 +24,8 @@ pytestmark = pytest.mark.pure
 def test_refuses_hours_and_minutes_that_are_not_separated_by_a_colon(text):
     with pytest.raises(UsageError, match="as a time"):
         parse_moment(text)
+    with pytest.raises(click.BadParameter, match="not a date and time"):
+        parse_timestamp(text)
 
 
 def test_refuses_a_time_before_the_first_year():

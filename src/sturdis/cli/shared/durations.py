@@ -40,11 +40,11 @@ class Days(Seconds):
 
 def parse_timestamp(text: str) -> float:
     """Convert an ISO 8601 time to Unix seconds, requiring a time zone to avoid ambiguity."""
-    from datetime import datetime
+    from sturdis.text import iso_times
 
     example = "such as 2026-03-01T14:30:00Z or 2026-03-01T15:30+01:00"
     try:
-        parsed_time = datetime.fromisoformat(text.strip().upper())
+        parsed_time = iso_times.parse(text.strip().upper())
     except ValueError:
         raise click.BadParameter(f"{text!r} is not a date and time, {example}.") from None
     if parsed_time.tzinfo is None:

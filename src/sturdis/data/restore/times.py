@@ -6,6 +6,7 @@ from decimal import Decimal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from sturdis.data.archive.layout import format_time_ms
+from sturdis.text import iso_times
 from sturdis.text.units import parse_duration
 
 _AGE_PATTERN = re.compile(r"-?\s*(?P<duration>(?:[0-9.]+\s*[a-z]+\s*)+?)(?:\s+ago)?")
@@ -21,12 +22,6 @@ _TIME_PATTERN = re.compile(
 _UTC_OFFSET_PATTERN = re.compile(
     r"(?:UTC|GMT)?(?P<sign>[+-])(?P<hours>\d\d?)(?::?(?P<minutes>\d\d))?"
 )
-
-_DOTTED_TIME_PATTERN = re.compile(r"(?:^|[T\s]|^\d{4}-\d\d-\d\d.)\d\d?(?::\d\d)?[.,]\d")
-"""Matches times like `14.02`, which `datetime.fromisoformat` parses as 14:00:00.02."""
-
-_DASHED_TIME_PATTERN = re.compile(r"\d{4}-?\d\d-?\d\d.\d\d-\d\d")
-"""Matches a date with a time like `14-02`, which it parses as 14:00 at UTC-02:00."""
 
 _EPOCH_PATTERN = re.compile(r"(?:(?P<seconds>[0-9]{10})|[0-9]{13})(?:[.,][0-9]+)?")
 
@@ -72,12 +67,7 @@ def _parse_normalized(text: str, now_ms: int | None) -> int:
         return now_ms
     if now_ms is not None and (age := _AGE_PATTERN.fullmatch(text)):
         return now_ms - round(parse_duration(age["duration"]) * 1000)
-    if _DOTTED_TIME_PATTERN.search(text) or _DASHED_TIME_PATTERN.fullmatch(text):
-        raise ValueError("hours, minutes and seconds must be separated by colons, as in 14:02:11")
-    try:
-        return _to_ms(datetime.fromisoformat(text))
-    except ValueError:
-        raise ValueError("the format is not recognized") from None
+    return _to_ms(iso_times.parse(text))
 
 
 def _normalize_date(text: str) -> str:
