@@ -106,7 +106,8 @@ def _build_undo_command(position: str) -> str:
 
 def _suggest_interim_restore(position: str) -> str:
     return screen.format_suggestion(
-        "Any jobs that were added while the server was empty were replaced too. To restore them:",
+        "Any jobs that were added while the server was empty were replaced too. To restore them, "
+        "run this now, or after the undo if you need one:",
         _build_restore_line(position).without("--replace").with_option("--all-queues").render(),
     )
 
