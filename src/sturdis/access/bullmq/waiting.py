@@ -53,6 +53,7 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
         """
         try:
             is_blocked = self._start_blocking_reads(follower, masters)
+            is_blocked &= not _needs_subscription(follower)
             ready = self._select(follower, seconds if is_blocked else min(seconds, POLL_SECONDS))
             for key, link in [*self._blocked.items()]:
                 if link in ready:
@@ -109,3 +110,9 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
         for links in (self._blocked, self._idle):
             for key in links.keys() - keep:
                 links.pop(key).close()
+
+
+def _needs_subscription(follower: EventFollower) -> bool:
+    """Return whether Bull queues are left without any subscription until the next read."""
+    bull_queues = follower.queues.difference(follower.cursors, follower.refused, follower.unread)
+    return bool(bull_queues) and not follower.subscriptions

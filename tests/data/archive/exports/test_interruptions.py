@@ -1,0 +1,65 @@
+"""How the change log recovers from dropped connections, refusals and backlogs."""
+
+from contextlib import closing
+
+import pytest
+
+from sturdis.access.bullmq.follow import EventFollower
+from sturdis.access.bullmq.waiting import EventWaiter
+from sturdis.access.connect.server import at_address
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import export_creation
+from sturdis.data.archive.exports.journal.recorder import JournalRecorder, PollIntervals
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.model.bullmq.queues import Queue
+from tests.support.export_sites import seed_jobs
+from tests.support.servers import LOOPBACK, start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+MAILS = Queue("bull", "mails")
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "live") as started:
+        yield started
+
+
+@pytest.fixture
+def target(server):
+    return at_address(f"redis://{LOOPBACK}:{server.port}")
+
+
+@pytest.fixture
+def masters(target):
+    with target.link() as conn, Masters(conn) as masters:
+        yield masters
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_store(str(tmp_path / "store"))
+
+
+@pytest.fixture
+def journal(server, target, store):
+    """A recorder that has caught up with one queue, and only polls when it syncs or connects."""
+    seed_jobs(server, "mails", 1)
+    server.call("XADD", MAILS.key("events"), "*", "event", "added", "jobId", 1)
+    pace = PollIntervals(read_seconds=0.01, look_seconds=3600)
+    with closing(JournalRecorder(target, store, lambda _notice: None, pace)) as journal:
+        export_creation.create_export(target, store, 3_600_000, journal=journal)
+        journal.sync()
+        journal.sync()
+        yield journal
+
+
+def test_read_is_due_after_the_only_bull_subscription_drops(server, masters):
+    with EventFollower() as follower, EventWaiter() as waiter:
+        follower.subscribe(MAILS)
+        follower.read(masters)
+        server.call("CLIENT", "KILL", "TYPE", "pubsub")
+        follower.read(masters)
+        assert waiter.wait(follower, masters, 0.01)
+        assert [batch.gap for batch in follower.read(masters)] == ["unsubscribed"]
