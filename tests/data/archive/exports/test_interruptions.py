@@ -9,11 +9,13 @@ from sturdis.access.bullmq.waiting import EventWaiter
 from sturdis.access.connect.server import at_address
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation
+from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.journal.recorder import JournalRecorder, PollIntervals
+from sturdis.data.archive.exports.journal.rereader import ChangeReader
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.bullmq.queues import Queue
 from tests.support.export_sites import seed_jobs
-from tests.support.servers import LOOPBACK, start_server
+from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -63,3 +65,18 @@ def test_read_is_due_after_the_only_bull_subscription_drops(server, masters):
         follower.read(masters)
         assert waiter.wait(follower, masters, 0.01)
         assert [batch.gap for batch in follower.read(masters)] == ["unsubscribed"]
+
+
+def test_settings_change_is_recorded_after_an_interrupted_poll(server, store, journal, monkeypatch):
+    def drop_connection(_reader, masters, *_args):
+        monkeypatch.undo()
+        server.call("CLIENT", "KILL", "ID", masters.entry.call("CLIENT", "ID"))
+        masters.entry.call("PING")
+
+    monkeypatch.setattr(ChangeReader, "_compare_schedulers", drop_connection)
+    server.call("HSET", MAILS.key("meta"), "concurrency", 4)
+    assert journal.sync() is None
+    wait_until(journal.sync, "the change log has reconnected")
+    stored = segments.read(store, segments.list_since(store, 0))
+    settings = [block.settings for segment in stored for block in segment.blocks if block.settings]
+    assert settings[-1].get("concurrency") == "4"

@@ -343,7 +343,7 @@ class JournalRecorder:
     def _follow(self, masters: Masters) -> None:
         self._on_connect(masters)
         polled_at = float("-inf")
-        had_events = False
+        had_events = True  # repeats a poll that the previous connection did not finish
         is_read_due = True
         while True:
             is_last = self._is_stopped

@@ -94,7 +94,7 @@ class ChangeReader:
             replies_by_key = dict(zip(probes[queue], replies, strict=True))
             settings = to_fields(replies_by_key.get("meta"))
             if settings != self._settings.get(queue, {}):
-                self._settings[queue], changed[queue] = settings, self._new_block(queue)
+                changed[queue] = self._new_block(queue)
                 changed[queue].settings = settings or None
             self._compare_schedulers(masters, queue, replies_by_key["repeat"])
             if queue not in cursors:
@@ -108,6 +108,8 @@ class ChangeReader:
         self.read(masters, parents)
         for reading in parents.values():
             self._store(reading.block)
+        # Only now, so that a poll that fails leaves the changes to the next one.
+        self._settings |= {queue: dict(block.settings or {}) for queue, block in changed.items()}
         return changed
 
     def _record_bull_removals(self, masters: Masters, queue: Queue) -> None:
