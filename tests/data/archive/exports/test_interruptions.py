@@ -4,12 +4,15 @@ from contextlib import closing
 
 import pytest
 
+from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.follow import EventFollower
 from sturdis.access.bullmq.waiting import EventWaiter
 from sturdis.access.connect.server import at_address
+from sturdis.access.redis.client import RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.journal.change_poller import ChangePoller
 from sturdis.data.archive.exports.journal.recorder import JournalRecorder, PollIntervals
 from sturdis.data.archive.exports.journal.rereader import ChangeReader
 from sturdis.data.archive.stores.opening import open_store
@@ -80,3 +83,27 @@ def test_settings_change_is_recorded_after_an_interrupted_poll(server, store, jo
     stored = segments.read(store, segments.list_since(store, 0))
     settings = [block.settings for segment in stored for block in segment.blocks if block.settings]
     assert settings[-1].get("concurrency") == "4"
+
+
+@pytest.mark.parametrize(
+    ("reply", "expected"),
+    [
+        ("BUSY Redis is busy running a script.", [MAILS]),
+        ("LOADING Redis is loading the dataset in memory", [MAILS]),
+        ("NOPERM No permissions to access a key", []),
+    ],
+)
+def test_new_queue_is_inspected_again_only_after_a_temporary_refusal(
+    server, masters, monkeypatch, reply, expected
+):
+    def refuse(*_args):
+        monkeypatch.undo()
+        raise RefusedError(reply, server_text=reply)
+
+    seed_jobs(server, "mails", 1)
+    monkeypatch.setattr(queues, "snapshot_queues", refuse)
+    poller = ChangePoller()
+    poller.has_changed(masters, had_events=False)
+    assert not [*poller.scan_new_queues(masters, ())]
+    poller.has_changed(masters, had_events=False)
+    assert [snapshot.queue for snapshot in poller.scan_new_queues(masters, ())] == expected
