@@ -107,3 +107,12 @@ def test_new_queue_is_inspected_again_only_after_a_temporary_refusal(
     assert not [*poller.scan_new_queues(masters, ())]
     poller.has_changed(masters, had_events=False)
     assert [snapshot.queue for snapshot in poller.scan_new_queues(masters, ())] == expected
+
+
+@pytest.mark.parametrize("backlog", [1, 3000])
+def test_reset_stream_is_a_suspected_loss_whatever_the_backlog(server, journal, backlog):
+    assert not journal.loss_suspected.is_set()
+    progress = ("XADD", MAILS.key("events"), "*", "event", "progress", "jobId", 1, "data", 50)
+    server.call_all([("MULTI",), ("DEL", MAILS.key("events")), *[progress] * backlog, ("EXEC",)])
+    journal.sync()
+    assert journal.loss_suspected.is_set()

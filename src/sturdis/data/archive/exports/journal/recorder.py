@@ -409,7 +409,7 @@ class JournalRecorder:
 
     def _read(self, masters: Masters) -> bool:
         """Record pending events for `MAX_READ_SECONDS`. Return whether there were any."""
-        has_events = False
+        changed: set[Queue] = set()
         deadline = time.monotonic() + MAX_READ_SECONDS
         while True:
             started_at = time.monotonic()
@@ -417,7 +417,11 @@ class JournalRecorder:
             batches = self._follower.read(masters)
             is_blind = time.monotonic() - self._current_at > MAX_READ_GAP_SECONDS
             postponed = self._record(masters, batches, cursors, is_blind=is_blind)
-            has_events |= bool(batches)
+            broken = {batch.queue for batch in batches if batch.gap in ("reset", "rollback")}
+            if broken - postponed:
+                self._suspect_loss()
+            self._suspect_queues |= broken
+            changed.update(batch.queue for batch in batches)
             self._backlogged = {batch.queue for batch in batches if batch.has_more}
             if not self._backlogged:
                 self._current_at = started_at
@@ -428,15 +432,12 @@ class JournalRecorder:
             self._store_block(self._polled_blocks.popitem()[1])
         self._record_recovery()
         shrunk = [queue for queue, counts in self._census.tallies.items() if counts.reconcile()]
-        broken = [batch.queue for batch in batches if batch.gap in ("reset", "rollback")]
-        if shrunk or {*broken} - postponed:
+        if shrunk:
             self._suspect_loss()
-        self._suspect_queues = self._suspect_queues.union(shrunk, broken)
-        if self._census.was_restored(
-            masters, self._suspect_queues & {batch.queue for batch in batches}
-        ):
+        self._suspect_queues = self._suspect_queues.union(shrunk)
+        if self._census.was_restored(masters, self._suspect_queues & changed):
             self.restore_seen.set()
-        return has_events
+        return bool(changed)
 
     def _record_recovery(self) -> None:
         if self._failing_since is not None and not self.refusal:
