@@ -2,8 +2,8 @@
 
 import hashlib
 import importlib.util
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import groupby, islice
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import cycle, groupby, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -90,11 +90,15 @@ def build_digest_queries(queues: Sequence[Queue]) -> tuple[DigestQuery, ...]:
 
 
 def find_difference(
-    one: RedisConnection, other: RedisConnection, asked: Sequence[DigestQuery]
+    one: RedisConnection,
+    other: RedisConnection,
+    asked: Sequence[DigestQuery],
+    on_unfinished: Callable[[int], None] = lambda _count: None,
 ) -> str:
     """Describe the first difference between two idle servers, or return an empty string.
 
-    Both servers are queried concurrently.
+    Both servers are queried concurrently. `on_unfinished` gets the number of unfinished jobs in
+    each batch of queues that is the same on both.
     """
     for query in asked:
         with keyspace.using_database(one, query.db), keyspace.using_database(other, query.db):
@@ -114,11 +118,20 @@ def find_difference(
             return _describe_first_difference(
                 query.queues, decode_strings(digests), decode_strings(other_digests)
             )
+        on_unfinished(_sum_unfinished(decode_strings(digests)))
     keys, other_keys = (count_persistent_keys(_read_keyspace_info(link)) for link in (one, other))
     return (
         ""
         if keys == other_keys
         else f"the key counts per database differ: {dict(keys)} and {dict(other_keys)}"
+    )
+
+
+def _sum_unfinished(digests: Sequence[str]) -> int:
+    return sum(
+        int(digest.partition(":")[0])
+        for digest, state in zip(digests, cycle(STATES))
+        if state.name not in FINISHED_STATES
     )
 
 

@@ -132,6 +132,7 @@ class Handover:
         self._job_counts: Mapping[str, int] | None = None
         self._sent_to: Side | None = None
         self._compared_offset: int | None = None
+        self._compared_unfinished: list[int] = []
         self.replicas = 0
         """Number of the new server's replicas that must be fully synced."""
         self.paused = 0.0
@@ -335,6 +336,7 @@ class Handover:
     def _pause_and_compare(self, side: Side) -> None:
         """Pause writes, wait until the follower has caught up, and compare both servers."""
         leader, follower = self._get_servers(side)
+        self._compared_unfinished = []
         is_replicating = (
             server_state.determine_role(follower.inspect(), leader.inspect())
             is MigrationRole.FOLLOWER
@@ -365,7 +367,9 @@ class Handover:
             leader.pause_and_disconnect(MAX_PAUSE_SECONDS, self._grace)
             self._wait_for_catch_up(follower, leader)
             refusals.require_intact_replica(follower, leader)
-            difference = contents.find_difference(leader.link, follower.link, queries)
+            difference = contents.find_difference(
+                leader.link, follower.link, queries, self._compared_unfinished.append
+            )
             difference = difference or comparison.recheck_mismatches(
                 leader.link, follower.link, mismatched_keys, RECHECK_SECONDS
             )
@@ -482,7 +486,12 @@ class Handover:
         if self._paused_side is None:
             # After an interruption, a server that stays writable may have jobs that were not moved.
             old_job_count = min(old_job_count, contents.count_added_jobs(server.link, queues))
-        unfinished_count = contents.count_unfinished_jobs(other.link, queues)
+        # Counting again would prolong the write pause.
+        unfinished_count = (
+            sum(self._compared_unfinished)
+            if self._compared_unfinished
+            else contents.count_unfinished_jobs(other.link, queues)
+        )
         other.renew_pause()  # this step takes the most round trips
         contents.advance_job_ids(server.link, queues)
         other_state = other.inspect()
