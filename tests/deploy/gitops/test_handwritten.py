@@ -116,3 +116,14 @@ def test_finds_a_stateful_set_whose_namespace_is_set_elsewhere(tmp_path, path, t
     assert [problem.split()[0] for problem in problems] == (
         ["cache/all.yaml"] if namespace == "redis" else []
     )
+
+
+def test_ignores_a_namesake_that_is_kustomized_into_another_namespace():
+    spec = Spec()
+    files = {
+        "cache/all.yaml": json.dumps(make_manifest("StatefulSet")),
+        "cache/kustomization.yaml": "namespace: cache",
+        "worker/kustomization.yaml": f"namespace: {spec.namespace}",
+    }
+
+    assert not [*handwritten.find_problems(spec, [], DEFAULT_COMMANDS, files)]

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import PurePosixPath
 from typing import Any
 
 import yaml
@@ -100,9 +101,21 @@ def _find_other_locations(spec: Spec, files: Mapping[str, str]) -> Iterator[str]
     if any(_assigns_namespace(item, spec) for item in _parse_documents(files.values())):
         namespaces.append(None)
     for path, text in files.items():
-        namesakes = _iter_namesakes(spec, [text], "StatefulSet")
-        if any(item["metadata"].get("namespace") in namespaces for item in namesakes):
-            yield path
+        for item in _iter_namesakes(spec, [text], "StatefulSet"):
+            namespace = item["metadata"].get("namespace") or _find_kustomized_namespace(path, files)
+            if namespace in namespaces:
+                yield path
+
+
+def _find_kustomized_namespace(path: str, files: Mapping[str, str]) -> str | None:
+    """Return the namespace that a kustomization in a file's own directory sets, if any."""
+    names = ("kustomization.yaml", "kustomization.yml")
+    texts = (files.get(str(PurePosixPath(path).with_name(name)), "") for name in names)
+    for document in _parse_documents(texts):
+        match document:
+            case {"namespace": str(namespace)}:
+                return namespace
+    return None
 
 
 def _assigns_namespace(document: object, spec: Spec) -> bool:
