@@ -80,6 +80,18 @@ def test_libraries_that_cannot_be_listed_are_not_left_in_place(server, store):
     assert server.call("DBSIZE") == KEYS
 
 
+def test_failed_swap_says_how_to_restore_the_jobs_that_were_added(server, store):
+    class RevokingProxy(TcpProxy):
+        def asks(self, sent):
+            if b"SWAPDB" in sent and b"INFO" in sent:
+                server.call("ACL", "SETUSER", "default", "-swapdb")
+
+    with RevokingProxy(server.port) as proxy, pytest.raises(TargetError) as raised:
+        run_replace(proxy, store, wait_until_stored(server))
+
+    assert "--all-queues --to " in raised.value.why
+
+
 def test_printed_command_restores_a_job_that_was_added_during_the_copy(server, store):
     point = wait_until_stored(server)
     url = f"redis://{LOOPBACK}:{server.port}"

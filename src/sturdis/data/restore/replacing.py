@@ -334,10 +334,18 @@ class _LiveServer:
         ]
         if done == exchanges and all(map(self._is_own_marker, marks)):
             return _parse_position(info)
-        self._run(done)  # swap back
-        for result in results:
-            require_success(result, _OPERATION_DESCRIPTION, self._address)
-        raise _staging_conflict_error(self._address)
+        try:
+            self._run(done)  # swap back
+            for result in results:
+                require_success(result, _OPERATION_DESCRIPTION, self._address)
+            raise _staging_conflict_error(self._address)
+        except TargetError as error:
+            if flushes:
+                error.why += (
+                    ". Any jobs that were added after the server was emptied have been deleted. To "
+                    f"restore them, use --all-queues --to {_parse_position(info)}"
+                )
+            raise
 
     def _build_marker_commands(self, spares: Mapping[int, int]) -> list[Command]:
         """Return commands that point each database's `swap.MARKER_KEY` at `spares[db]`."""
