@@ -5,7 +5,8 @@
 # `prove` tries the same without a volume.
 
 has_data() {
-  for path in "$parts"/* "$data/$single_file" "$data/$snapshot" "$data"/*/*.manifest; do
+  for path in "$parts"/* "$parts"/.[!.]* "$data/$single_file" "$data/$snapshot" \
+    "$data"/*/*.manifest; do
     [ ! -e "$path" ] || return 0
   done
   return 1
