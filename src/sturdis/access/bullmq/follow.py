@@ -313,7 +313,11 @@ class EventFollower(AbstractContextManager["EventFollower"]):
             self._unsubscribe(address)
             raise
         except RefusedError as error:
-            self.refused[queue] = str(error)
+            if error.is_temporary:  # the next read subscribes again, and reports the gap
+                self._unsubscribe(address)
+                self._interrupted.add(queue)
+            else:
+                self.refused[queue] = str(error)
             return
         self._bull_queues[queue] = address
 

@@ -538,6 +538,12 @@ class RefusedError(Exception):
         self.server_text = server_text
         """The error reply alone, or empty if there was none."""
 
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the server will accept the command again without anybody changing it."""
+        codes = ("BUSY ", "LOADING", "TRYAGAIN", "CLUSTERDOWN", "MASTERDOWN")
+        return self.server_text.startswith(codes)
+
 
 class ReplyTooLargeError(RefusedError):
     """A reply might not fit into the server's free memory, or exceeds its limit for replies."""

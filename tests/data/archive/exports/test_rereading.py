@@ -11,7 +11,6 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation, storage
-from sturdis.data.archive.exports.journal import recorder
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.change_poller import ChangePoller
 from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, JournalRecorder
@@ -353,9 +352,7 @@ def test_saves_new_jobs_after_the_clock_was_set_back(server, app, tmp_path):
     assert loss.jobs == 3
 
 
-def test_jobs_that_finished_behind_a_backlog_of_events_are_not_lost(
-    server, app, tmp_path, monkeypatch
-):
+def test_jobs_that_finished_behind_a_backlog_of_events_are_not_lost(server, app, tmp_path):
     store = open_store(str(tmp_path / "store"))
     direct = at_address(f"redis://{LOOPBACK}:{server.port}")
     app(build_add_script(30))
@@ -363,8 +360,7 @@ def test_jobs_that_finished_behind_a_backlog_of_events_are_not_lost(
     progress = ("XADD", "bull:mails:events", "*", "event", "progress", "jobId", 1, "data", 50)
     server.call_all([progress] * 9000)
     app(build_finish_script(30))
-    monkeypatch.setattr(recorder, "MAX_READ_SECONDS", -1)  # one page for each sync
-    pace = replace(DEFAULT_INTERVALS, read_seconds=3600)
+    pace = replace(DEFAULT_INTERVALS, read_seconds=3600, backlog_seconds=-1)  # one page per sync
     with closing(JournalRecorder(direct, store, lambda _notice: None, pace)) as journal:
         record = export_creation.create_export(direct, store, HOUR_MS, journal=journal)
     assert not record.losses

@@ -33,8 +33,6 @@ TRANSIENT_KEYS_PER_QUEUE = 3
 MAX_NON_QUEUE_NAMES = 50_000
 """Maximum number of cached non-queue names, such as `cart:42` from the key `cart:42:id`."""
 
-_TEMPORARY_REFUSALS = ("BUSY ", "LOADING", "TRYAGAIN", "CLUSTERDOWN", "MASTERDOWN")
-
 _UNFINISHED_STATES = tuple(state for state in STATES if state.name not in FINISHED_STATES)
 
 
@@ -211,7 +209,7 @@ class ChangePoller:
         try:
             snapshots = queues.snapshot_queues(conn, names)
         except RefusedError as error:
-            if error.server_text.startswith(_TEMPORARY_REFUSALS):
+            if error.is_temporary:
                 self._pending_rescans.update(self._key_counts or ())
                 return []
             snapshots = []  # another application's keys; leave them to the next export

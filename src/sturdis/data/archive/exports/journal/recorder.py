@@ -54,6 +54,8 @@ class PollIntervals(Struct, frozen=True):
     """The interval between reads on a busy server. A bulk deletion can destroy unread events."""
     look_seconds: float
     """The interval between polls for changes that emit no event."""
+    backlog_seconds: float = 10.0
+    """How long a backlog of events may delay polls and exports."""
 
     @property
     def window_ms(self) -> int:
@@ -66,9 +68,6 @@ METERED_INTERVALS = PollIntervals(15.0, 60.0)
 
 MAX_READ_GAP_SECONDS = 2.0
 """If events go unread for longer than this, deleted jobs may have run before the deletion."""
-
-MAX_READ_SECONDS = 10.0
-"""How long a backlog of events may delay polls and exports."""
 
 MAX_RESTART_SECONDS = 60.0
 """Maximum outage duration to treat as a restart or failover when the run ID changes.
@@ -408,9 +407,9 @@ class JournalRecorder:
             self._changed.notify_all()
 
     def _read(self, masters: Masters) -> bool:
-        """Record pending events for `MAX_READ_SECONDS`. Return whether there were any."""
+        """Record pending events for a limited time. Return whether there were any."""
         changed: set[Queue] = set()
-        deadline = time.monotonic() + MAX_READ_SECONDS
+        deadline = time.monotonic() + self.pace.backlog_seconds
         while True:
             started_at = time.monotonic()
             cursors = dict(self._follower.cursors)
