@@ -37,9 +37,12 @@ def format_result(repaired: "RepairResult", *, dry_run: bool, server: str | None
         if repaired.finished:
             head = f"Finished an interrupted repair of {plan.folder}."
         return screen.join_lines(
-            screen.format_headline(head, "green"),
+            screen.format_headline(head, "bold" if plan.signs else "green"),
             screen.wrap_paragraph(f"{plan.server} loads {_format_totals(plan)} from it."),
             *map(screen.wrap_paragraph, _iter_notes(plan)),
+            _format_section(
+                "The files are intact, but these problems remain", _summarize_messages(plan.signs)
+            ),
         )
     if dry_run or not repaired.done:
         return screen.join_sections(format_plan(plan), screen.DRY_RUN_MESSAGE if dry_run else "")

@@ -11,7 +11,7 @@ from sturdis.data.repair import run, units
 from sturdis.data.shared import scratch_server
 from sturdis.errors import DataError
 from tests import matrix
-from tests.data.repair.mails import SELECT
+from tests.data.repair.mails import SELECT, complete
 from tests.support import damaged
 from tests.support.append_only import command
 from tests.support.damaged import HEAD, INCREMENT, LOST, REST
@@ -77,6 +77,17 @@ def test_verification_fails_if_the_server_loads_different_data(tmp_path, options
     assert exc_info.value.code == "data.not_proven"
     assert why in exc_info.value.why
     assert damaged.read_files(tmp_path) == all_before
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_reports_a_job_in_two_states_that_it_cannot_correct(tmp_path):
+    data = damaged.make_data_dir(tmp_path / "data", EMBEDDED, HEAD + complete(1))
+    options = "--rename-command LREM '' --rename-command TOUCH LREM"
+    server = str(write_server_wrapper(tmp_path / "server", options))
+    result = sturdis("repair", str(data), "--yes", "--server", server)
+    assert "a job is in two states: bull:mails:1" in result.stdout
+    assert damaged.run_repair_json(data, "--server", server)["signs"]
 
 
 @pytest.mark.tier("embedded")

@@ -237,7 +237,7 @@ class RepairPlanner:
             self._plan_deep_repair(draft, queue_scan, inconsistencies) if inconsistencies else None
         )
         return deep_plan or self._build_verified_plan(
-            draft, scratch, (queue_scan, queue_scan), _RepairOutcome()
+            draft, scratch, (queue_scan, queue_scan), _RepairOutcome(signs=tuple(conflicts))
         )
 
     def _plan_rewrite(self, draft: RepairDraft) -> VerifiedPlan | None:
