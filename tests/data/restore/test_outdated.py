@@ -140,6 +140,29 @@ def test_does_not_resume_a_queue_whose_removed_jobs_do_not_fit_the_report(env):
 
 
 @needs_servers
+def test_manual_correction_resumes_a_queue_only_after_its_removed_jobs_are_gone(env):
+    env.plant("bulk", MAX_DIFFERENCES // 2)
+    env.app("await add('mails'); await queue('mails').pause()")
+    saved = env.save()
+    env.app("await queue('bulk').drain(); await queue('mails').drain()")
+    env.app("await queue('mails').resume()")
+    with env.backup():
+        env.await_current()
+        env.come_back(saved=saved)
+        report_id = wait_for_differences(env)["id"]
+        restore = ("restore", env.address, "--into", env.url, "--loss", report_id, "--yes")
+        first = sturdis(*restore)
+        assert env.waiting() == [b"1"]
+        assert env.server.call("HEXISTS", "bull:mails:meta", "paused")
+        assert "resuming the queue could run" in first.stdout
+
+        assert sturdis(*restore).returncode == 0
+    env.come_back(saved=env.save())
+    assert env.waiting() == []
+    assert not env.server.call("HEXISTS", "bull:mails:meta", "paused")
+
+
+@needs_servers
 def test_keeps_what_the_application_does_after_the_comparison(env):
     add = "await queue('mails').add('job', 'old', {{ jobId: '{}' }});".format
     env.app(add("ann") + add("bob") + add("eve") + "await schedule('mails', 36e5)")

@@ -29,6 +29,8 @@ _SKIP_REASONS = {
     "active": "a job is active. Repeat this command once it no longer is",
     "was active": "a worker was processing the job at the restart. To run it again, add "
     "--rerun-active",
+    "unsafe resume": "resuming the queue could run finished or removed jobs. Correct the other "
+    "differences, then repeat this command",
     "changed": "the application has made another change",
 }
 
@@ -72,6 +74,8 @@ def correct(
             and only_db in (None, difference.queue.db or 0)
             and (opts.rerun_active or not difference.was_active)
         )
+        unsafe_resumes = report.find_unsafe_resumes(selected) & selected.keys()
+        selected = dict.fromkeys(item for item in selected if item not in unsafe_resumes)
         plan = summaries.summarize(replace(report, differences=tuple(selected)), advice)
         if selected and not output.json:
             output.text(_format_plan(plan, is_undo=report.kind == "undo"))
@@ -88,6 +92,7 @@ def correct(
                     backup.store, report, link, lambda difference, _item: difference in selected
                 )
             report = _refresh(opts, backup, link, report)
+    verdicts["unsafe resume"] = len(unsafe_resumes)
     if not opts.rerun_active:
         verdicts["was active"] = sum(
             item.was_active and item.is_correctable for item in report.differences

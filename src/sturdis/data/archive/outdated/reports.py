@@ -4,7 +4,7 @@ A report is read at every check, so the jobs' contents are in a separate object.
 raise `archive.store`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import partial
 from typing import Literal
 
@@ -58,6 +58,21 @@ class RestartReport(Struct, frozen=True, kw_only=True):
         """Whether the report fails the status."""
         has_effect = self.omitted > 0 or any(not item.is_harmless for item in self.differences)
         return self.is_rollback and has_effect
+
+    def find_unsafe_resumes(self, corrected: Container[Difference] = ()) -> set[Difference]:
+        """Return the resumes that could run a finished or removed job, even after `corrected`."""
+        queues_with_repeats = {
+            item.queue
+            for item in self.differences
+            if item.kind in ("finished", "removed") and not (item.is_harmless or item in corrected)
+        }
+        return {
+            item
+            for item in self.differences
+            if item.kind == "pause"
+            and not item.state_before
+            and (self.omitted or item.queue in queues_with_repeats)
+        }
 
     def create_undo(self) -> "RestartReport":
         """Return an empty report for the changes that undo this one's corrections."""

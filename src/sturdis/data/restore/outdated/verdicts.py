@@ -364,19 +364,13 @@ def build_automatic_filter(
     report: RestartReport, may_have_run: Callable[[JobLine], bool]
 ) -> Callable[[Difference, QueueItem], bool]:
     """Return a filter for the corrections that are certain, and neither drop nor repeat work."""
-    queues_with_repeats = {
-        difference.queue
-        for difference in report.differences
-        if difference.kind in ("finished", "removed") and not difference.is_harmless
-    }
+    unsafe_resumes = {difference.key for difference in report.find_unsafe_resumes()}
 
     def is_safe(difference: Difference, replacement: QueueItem) -> bool:
         if not difference.is_certain or difference.kind in ("finished", "removed", "scheduler"):
             return False
-        if difference.kind == "pause" and not replacement.settings:
-            return not report.omitted and difference.queue not in queues_with_repeats
         if replacement.job is None:
-            return True
+            return difference.key not in unsafe_resumes
         return not (difference.was_active or may_have_run(replacement.job))
 
     return is_safe
