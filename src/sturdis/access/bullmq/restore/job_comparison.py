@@ -28,7 +28,7 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
 )
 from sturdis.access.bullmq.lists import ListScanner
-from sturdis.access.bullmq.restore import evidence, stuck
+from sturdis.access.bullmq.restore import evidence, held_ids, stuck
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper
 from sturdis.access.bullmq.restore.destination import (
     CHECK_BATCH_SIZE,
@@ -227,6 +227,8 @@ class JobComparison:
                     number, are_lists_whole=self._walk_lists(number, destination)
                 )
                 self._classify_missing_jobs(number, destination)
+                if with_missing:
+                    self._find_reserved_ids(number, destination)
         self._find_spent_jobs()
         self._resolve_duplicate_ids()
         self._find_results()
@@ -419,6 +421,19 @@ class JobComparison:
                 # It has run, or the server knows the file and would have recorded a removal.
                 new_verdict = "kept"
             self.update("verdict = ?", "offset = ?", [(new_verdict, offset)])
+
+    def _find_reserved_ids(self, number: int, destination: DestinationQueue) -> None:
+        """Treat an ID that is reserved for another job, which is held back, as a conflict."""
+        is_missing = "queue = ? AND verdict = 'back'"
+        if not any(self.select_rows("1", f"{is_missing} LIMIT 1", number)):
+            return
+        conflicts = [
+            (offset,)
+            for job, name in held_ids.read_held_ids(destination).items()
+            for offset in self.select_offsets(f"{is_missing} AND id = ?", number, job)
+            if name not in map(to_bytes, self.read_job(offset).deduplication[:1])
+        ]
+        self.update("verdict = 'conflict'", "offset = ?", conflicts)
 
     def _resolve_duplicate_ids(self) -> None:
         """Deduplicate jobs in concatenated files. Different jobs with one ID are conflicts."""
