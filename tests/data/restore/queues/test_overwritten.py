@@ -2,13 +2,18 @@
 
 import json
 import random
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 
+from sturdis.access.connect.server import at_address
+from sturdis.data.archive.exports import export_creation
+from sturdis.data.archive.exports.journal.recorder import JournalRecorder, PollIntervals
 from sturdis.data.archive.stores.store import list_backup_objects
 from sturdis.data.archive.stream.loss import review
 from tests.support.backup_sites import (
+    HOUR_MS,
     ExportsEnv,
     JournalEnv,
     StreamEnv,
@@ -95,6 +100,56 @@ def test_keeps_loss_open_when_the_overwriting_job_completes(backup_env):
     assert backup_env.losses() == [({"mails": 2}, False)]
     restore(backup_env)
     backup_env.plant("mails", 3)
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+@pytest.mark.parametrize("has_journal", [False, True])
+@pytest.mark.parametrize("has_lost_events", [False, True])
+@pytest.mark.parametrize("completed", [0, 1])
+def test_restores_a_job_that_is_overwritten_just_after_an_export_has_read_it(
+    backup_env, monkeypatch, has_journal, has_lost_events, completed
+):
+    target = at_address(backup_env.url)
+    collect_queues = export_creation._collect_exported_queues  # noqa: SLF001
+
+    def overwrite_and_collect(*args):
+        backup_env.app(build_add_script("mails", 1))
+        return collect_queues(*args)
+
+    backup_env.app(OLD_JOBS)
+    pace = PollIntervals(read_seconds=0.01, look_seconds=3600)
+    with closing(JournalRecorder(target, backup_env.store, lambda _notice: None, pace)) as journal:
+        export = partial(export_creation.create_export, target, backup_env.store, HOUR_MS)
+        export = partial(export, journal=journal if has_journal else None)
+        record = export()
+        if has_lost_events:
+            backup_env.server.call("EXPIRE", "bull:mails:events", 9999)
+        evict_counter(backup_env.server)
+        with monkeypatch.context() as patch:
+            patch.setattr(export_creation, "_collect_exported_queues", overwrite_and_collect)
+            record = export(previous=record)
+        backup_env.app(build_finish_script("mails", completed))
+        export(previous=record)
+    assert backup_env.losses() == [({"mails": 1}, False)]
+    restore(backup_env)
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv, ExportsEnv], indirect=True)
+def test_restored_job_avoids_the_id_of_a_job_that_is_held_behind_a_retry(backup_env):
+    options = "{ deduplication: { id: 'sync', keepLastIfActive: true } }"
+    worker = "const worker = new library.Worker('mails', null, { connection });"
+    backup_env.app(OLD_JOBS)
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+        backup_env.app(
+            f"{worker} {build_add_script('mails', 1, options)}"
+            "const owner = await worker.getNextJob('token');"
+            f"{build_add_script('mails', 1, options)} await owner.moveToWait('token');"
+        )
+    restore(backup_env)
+    backup_env.app(build_finish_script("mails", 2))
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
 

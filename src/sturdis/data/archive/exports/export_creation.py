@@ -245,6 +245,10 @@ def _merge_history(
     record = replace(record, losses=findings.reconcile_losses(previous.losses, record.losses))
     return replace(
         record,
+        queues=tuple(
+            replace(state, overwritten=tuple(findings.overwritten.get(state.name, ())))
+            for state in record.queues
+        ),
         losses=retention.list_recorded_losses(record, listing, findings.losses),
         missed=(*previous.missed, *findings.missed)[-MAX_GAPS_RECORDED:],
         compared_since_ms=previous.compared_since_ms or previous.time_ms,

@@ -77,7 +77,7 @@ class QueueCounters(Struct, frozen=True):
         return events.event_sort_key(self.first_event)[0] if self.is_untrimmed else 0
 
 
-class ExportQueueState(Struct, frozen=True):
+class ExportQueueState(Struct, frozen=True, omit_defaults=True):
     """A queue's state, either in an export or on the live server."""
 
     prefix: str
@@ -90,6 +90,8 @@ class ExportQueueState(Struct, frozen=True):
     """The counters after the queue's jobs were read."""
     before: QueueCounters
     """The counters before the jobs were read. The change log resumes from their last event."""
+    overwritten: tuple[str, ...] = ()
+    """IDs of jobs that new jobs overwrote after they were read. They are recorded as deleted."""
 
     @property
     def name(self) -> Queue:

@@ -94,7 +94,7 @@ def _classify_gap(
     return "rollback" if is_rollback else "trimmed"
 
 
-def mark_overwritten_jobs(table: JobTable, entry: QueueEntry, now: QueueCounters | None) -> None:
+def mark_overwritten_jobs(table: JobTable, entry: QueueEntry, now: ExportQueueState | None) -> None:
     """Mark the unfinished jobs that new jobs overwrote after the ID counter was deleted."""
     if table.restart or now is None:
         return
@@ -106,15 +106,17 @@ def mark_overwritten_jobs(table: JobTable, entry: QueueEntry, now: QueueCounters
         table.update(entry, changes, condition, *state, serial, deletion_step)
     # The export read these jobs just before they were overwritten. The next one could not tell.
     is_displaced = f"is_displaced AND {_UNFINISHED_JOB_SQL}"
-    for serial, _job in [*table.iter_generated_jobs(entry, f"{is_displaced} AND presence != ''")]:
-        added = entry.reused_at.get(serial)
-        if added and event_sort_key(now.last_event) >= event_sort_key(added) and not entry.gaps:
-            table.update(entry, "presence = ''", "serial = ? AND mark = ''", serial)
+    was_read = f"{is_displaced} AND presence != '' AND mark = ''"
+    start, end = map(event_sort_key, (now.before.last_event, now.progress.last_event))
+    for serial, job in [*table.iter_generated_jobs(entry, was_read)]:
+        if start < event_sort_key(entry.reused_at.get(serial, "")) <= end:
+            table.update(entry, "presence = ''", "serial = ?", serial)
+            entry.overwritten_after_read.append(str(job))
     if _has_continuous_events(entry):
         entry.overwritten = {serial for serial, _ in table.iter_generated_jobs(entry, is_displaced)}
     # A restore must raise the counter above the surviving jobs too, or the overwriting continues.
     is_ahead = "presence != '' AND CAST(id AS INTEGER) > ?"
-    for _serial, job in table.iter_generated_jobs(entry, is_ahead, now.last_id):
+    for _serial, job in table.iter_generated_jobs(entry, is_ahead, now.progress.last_id):
         entry.last_id = max(entry.last_id, job)
 
 

@@ -147,6 +147,8 @@ class JobTable:
             if not self._is_in_scope(name) or (entry := self.get_entry(name)).is_unchanged:
                 continue
             if isinstance(line, JobLine):
+                if is_exported and entry.exported and line.id in entry.exported.overwritten:
+                    continue
                 job = to_bytes(line.id)
                 self._index_relations(line)
                 row = self._execute(
@@ -366,7 +368,7 @@ class JobTable:
             # The ID was reused. Keep the previous owner's row, since that job may be lost.
             certainty = identity.ID_REUSE_CONFIRMED if change.fields else identity.ID_REUSE_ASSUMED
             self.update(entry, "is_displaced = ?", "serial = ?", certainty, owner.serial)
-            if not change.fields and owner.state not in TERMINAL_STATES:
+            if owner.state not in TERMINAL_STATES:
                 entry.reused_at[owner.serial] = change.added
             self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
 

@@ -82,11 +82,13 @@ class QueueEntry:
 
     They are used to identify an older snapshot."""
     reused_at: dict[int, str] = field(default_factory=dict)
-    """For each unfinished job whose ID an unread job took, the event that added that job."""
+    """For each unfinished job whose ID a new job took, the event that added that job."""
     reclaimed: dict[int, tuple[object, ...]] = field(default_factory=dict)
     """The earlier `STATE_COLUMNS` of each job that is assumed to be restored under its own ID."""
     overwritten: set[int] = field(default_factory=set)
     """The jobs that new jobs overwrote. Like the two fields above, it holds serial numbers."""
+    overwritten_after_read: list[str] = field(default_factory=list)
+    """The IDs of the overwritten jobs that the later export still contains."""
     inheritors: set[int] = field(default_factory=set)
     """The serial numbers of new jobs whose ID also belongs to a finished job. See `stranded`."""
     listed_twice: set[int] = field(default_factory=set)

@@ -76,6 +76,8 @@ class LossFindings(Struct, frozen=True):
     """The queues that were deleted or rolled back."""
     coverage: BackupCoverage = BackupCoverage()
     """Only set when comparing against the live server."""
+    overwritten: Mapping[Queue, Sequence[str]] = {}
+    """The `ExportQueueState.overwritten` of the later export."""
 
     def reconcile_losses(
         self, recorded: Sequence[RecordedLoss], checked: Sequence[RecordedLoss]
@@ -137,7 +139,7 @@ def record_deletions(
             held_jobs.fill_released_jobs(table, entry)
             evidence.load_restore_markers(table, entry, link, queue)
         now = later.queues.get(name)
-        evidence.mark_overwritten_jobs(table, entry, now.progress if now else None)
+        evidence.mark_overwritten_jobs(table, entry, now)
         evidence.detect_counter_reset(
             table, entry, now.progress if now else None, is_followed=name in followed
         )
@@ -188,6 +190,7 @@ def record_deletions(
         missed=[*_iter_missed_events(table, later)],
         adopted=adopted,
         hit=affected_queues,
+        overwritten={name: entry.overwritten_after_read for name, entry in table.entries.items()},
     )
 
 
