@@ -163,6 +163,21 @@ def test_manual_correction_resumes_a_queue_only_after_its_removed_jobs_are_gone(
 
 
 @needs_servers
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("env", [("--exports",)], indirect=True)
+def test_resume_after_an_automatic_restore_is_not_a_difference(env):
+    env.app("await add('mails')", "bull")
+    saved = env.save()
+    env.app("await queue('mails').pause(); await add('mails', { delay: 36e5 })", "bull")
+    with env.backup("--auto-restore"):
+        env.await_current()
+        env.come_back(saved=saved)
+        assert env.await_result()["paused"]
+        env.app("await queue('mails').resume()", "bull")
+        assert not any(summary["differences"] for summary in env.status()["outdated"])
+
+
+@needs_servers
 def test_keeps_what_the_application_does_after_the_comparison(env):
     add = "await queue('mails').add('job', 'old', {{ jobId: '{}' }});".format
     env.app(add("ann") + add("bob") + add("eve") + "await schedule('mails', 36e5)")

@@ -320,6 +320,8 @@ class AutoRestorer:
             record = replace(started, state="failed", reason=cause)
         finally:
             self.is_restoring = False
+        if self.monitor and record.paused:
+            self.monitor.record_pauses(record.paused)
         self._finish(backup, record)
         if record.may_have_run:
             self._report_open_losses(record, losses)

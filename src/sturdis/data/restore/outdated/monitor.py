@@ -1,6 +1,6 @@
 """Compares the server with the backup after each restart, and keeps the reports current."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from threading import Event, Lock, Thread
 
@@ -23,6 +23,7 @@ from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.prune import DAY_MS
 from sturdis.errors import SturdisError, TargetError, suppress_codes
+from sturdis.model.bullmq.queues import Queue
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -134,6 +135,19 @@ class RestartMonitor:
         if counts["corrected"]:
             self._announce(updated)
         return counts["added"]
+
+    def record_pauses(self, queues: Collection[Queue]) -> None:
+        """Close the lost pauses that a restore has brought back, so that a resume is accepted."""
+        with self._lock, suppress(SturdisError):  # the periodic check closes them too
+            store = open_backup(self._address).store
+            for report in reports.list_reports(store):
+                remaining = tuple(
+                    item
+                    for item in report.differences
+                    if not (item.kind == "pause" and item.state_before and item.queue in queues)
+                )
+                if remaining != report.differences:
+                    reports.save(store, replace(report, differences=remaining))
 
     def _run(self) -> None:
         seconds = None
