@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from sturdis.access.connect.server import at_address
-from sturdis.data.archive.exports import export_creation
+from sturdis.data.archive.exports.export_creation import create_export
 from sturdis.data.archive.exports.journal.recorder import JournalRecorder, PollIntervals
 from sturdis.data.archive.stores.store import list_backup_objects
 from sturdis.data.archive.stream.loss import review
@@ -21,7 +21,7 @@ from tests.support.backup_sites import (
     build_finish_script,
 )
 from tests.support.running import sturdis
-from tests.support.servers import wait_until
+from tests.support.servers import LOOPBACK, TcpProxy, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -103,32 +103,38 @@ def test_keeps_loss_open_when_the_overwriting_job_completes(backup_env):
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
 
+class JobReadProxy(TcpProxy):
+    """Runs `action` once, after the server has read the old jobs and before the client has them."""
+
+    action = None
+
+    def answers(self, sent):
+        if self.action and b'{"n":1}' in sent:
+            action, self.action = self.action, None
+            action()
+
+
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
 @pytest.mark.parametrize("has_journal", [False, True])
 @pytest.mark.parametrize("has_lost_events", [False, True])
 @pytest.mark.parametrize("completed", [0, 1])
 def test_restores_a_job_that_is_overwritten_just_after_an_export_has_read_it(
-    backup_env, monkeypatch, has_journal, has_lost_events, completed
+    backup_env, has_journal, has_lost_events, completed
 ):
-    target = at_address(backup_env.url)
-    collect_queues = export_creation._collect_exported_queues  # noqa: SLF001
-
-    def overwrite_and_collect(*args):
-        backup_env.app(build_add_script("mails", 1))
-        return collect_queues(*args)
-
     backup_env.app(OLD_JOBS)
     pace = PollIntervals(read_seconds=0.01, look_seconds=3600)
-    with closing(JournalRecorder(target, backup_env.store, lambda _notice: None, pace)) as journal:
-        export = partial(export_creation.create_export, target, backup_env.store, HOUR_MS)
-        export = partial(export, journal=journal if has_journal else None)
+    with JobReadProxy(backup_env.server.port) as proxy, ExitStack() as stack:
+        target = at_address(f"redis://{LOOPBACK}:{proxy.port}")
+        recorder = JournalRecorder(target, backup_env.store, lambda _notice: None, pace)
+        journal = stack.enter_context(closing(recorder)) if has_journal else None
+        export = partial(create_export, target, backup_env.store, HOUR_MS, journal=journal)
         record = export()
         if has_lost_events:
             backup_env.server.call("EXPIRE", "bull:mails:events", 9999)
         evict_counter(backup_env.server)
-        with monkeypatch.context() as patch:
-            patch.setattr(export_creation, "_collect_exported_queues", overwrite_and_collect)
-            record = export(previous=record)
+        proxy.action = partial(backup_env.app, build_add_script("mails", 1))
+        record = export(previous=record)
+        assert record.queues[0].before.last_id < record.queues[0].progress.last_id
         backup_env.app(build_finish_script("mails", completed))
         export(previous=record)
     assert backup_env.losses() == [({"mails": 1}, False)]
