@@ -222,6 +222,20 @@ def test_job_that_is_restored_as_failed_releases_its_deduplication_id(backup_env
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
+def test_active_job_whose_hash_survives_is_restored_as_failed(backup_env):
+    backup_env.app("await add('orders'); await add('orders', { delay: 36e5 })")
+    with backup_env.backed_up():
+        backup_env.app("await new library.Worker('orders', null, { connection }).getNextJob('t')")
+        backup_env.catch_up()
+        evict(backup_env, [f"bull:orders:{key}" for key in ("active", "1:lock", "2", "delayed")])
+        await_loss(backup_env)
+        restore(backup_env)
+    assert backup_env.server.call("LRANGE", "bull:orders:wait", 0, -1) == ()
+    assert backup_env.server.call("ZRANGE", "bull:orders:failed", 0, -1) == (b"1",)
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
 def test_held_job_does_not_overwrite_the_new_job_with_its_id(backup_env):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with backup_env.backed_up():

@@ -40,6 +40,7 @@ from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
+from sturdis.model.bullmq.failures import INTERRUPTED_MESSAGE
 from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
@@ -488,6 +489,9 @@ def _infer_live_state(job: JobLine, details: str) -> JobLine | None:
     if finished and (job.state not in FINISHED_STATES or finished != job.fields.get("finishedOn")):
         state = "completed" if is_completed == "1" else "failed"
         return replace(job, state=state, place=finished)
+    # The restore fails it because it was active. A change log may lack the time when it started.
+    if job.fields.get("failedReason") == INTERRUPTED_MESSAGE:
+        return job
     # It was retried since it was saved.
     if not finished and has_run_since and job.state in FINISHED_STATES:
         return replace(job, state="waiting", place="")
