@@ -303,6 +303,17 @@ def test_job_whose_id_is_listed_twice_is_lost_only_if_no_run_had_its_data(backup
     assert backup_env.losses() == ([] if has_data else [({"mails": 1}, False)])
 
 
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_keeps_a_job_that_may_have_run_without_data_before_its_id_was_reused(backup_env):
+    backup_env.app(build_add_script("mails", 1, "{}"))
+    with backup_env.backed_up():
+        backup_env.server.call("EXPIRE", "bull:mails:1", 9999)
+        evict_counter(backup_env.server)
+        backup_env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        backup_env.app(build_finish_script("mails", 1) + build_add_script("mails", 1))
+    assert backup_env.losses() == [({"mails": 1}, True)]
+
+
 @pytest.mark.parametrize(
     ("backup_env", "state", "package"),
     [

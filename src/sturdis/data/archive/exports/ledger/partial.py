@@ -16,7 +16,8 @@ from sturdis.model.bullmq.events import STARTED_STATES, event_sort_key
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply, as_int
 
-_SAVED_JOB_SQL = "line IS NOT NULL AND mark = '' AND NOT is_removed AND NOT is_displaced"
+_HAS_CONTENT_SQL = "line IS NOT NULL AND mark = '' AND NOT is_removed"
+_SAVED_JOB_SQL = f"{_HAS_CONTENT_SQL} AND NOT is_displaced"
 
 
 def is_stub(values: Reply) -> bool:
@@ -33,18 +34,19 @@ def mark_stub_jobs(
     jobs that finished after an eviction and left no hash.
     """
     has_run = f"state IN {STARTED_STATES} AND step AND place IS NULL"
-    condition = f"{has_run} AND presence = '' AND {_SAVED_JOB_SQL}"
-    rows = table.select(entry, "serial, id, event", condition).fetchall()
+    condition = f"{has_run} AND presence = '' AND {_HAS_CONTENT_SQL}"
+    rows = table.select(entry, "serial, id, event, is_displaced", condition).fetchall()
     hashes = execute_pipeline(
         link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows]
     )
     traceless = []
-    for (serial, job, event), values in zip(rows, hashes, strict=True):
+    for (serial, job, event, is_displaced), stored in zip(rows, hashes, strict=True):
+        values = (None, None) if is_displaced else stored  # the hash belongs to a newer job
         if is_stub(values) and serial in entry.listed_twice and _count_runs(link, queue, job) <= 1:
             traceless.append(serial)  # only the second run left this stub
         elif is_stub(values):
             table.update(entry, "state = 'waiting'", "serial = ?", serial)
-        # Retention has removed the hash, so it is unknown whether the job had its data.
+        # The hash was removed or overwritten, so it is unknown whether the job had its data.
         elif values == (None, None) and event_sort_key(event) > event_sort_key(
             entry.evicted_after or ""
         ):
