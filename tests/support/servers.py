@@ -194,6 +194,18 @@ class TcpProxy(socketserver.ThreadingTCPServer):
         self.server_close()
 
 
+class TriggeringProxy(TcpProxy):
+    """Runs `action` once, just before the server gets a request that contains `trigger`."""
+
+    trigger: bytes | None = None
+    action: Callable[[], object]
+
+    def asks(self, sent: bytes) -> None:
+        if self.trigger and self.trigger in sent:
+            self.trigger = None
+            self.action()
+
+
 class _Forwarder(socketserver.BaseRequestHandler):
     server: TcpProxy
 

@@ -18,7 +18,7 @@ from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import ErrorReply
 from tests.support.export_sites import seed_jobs
-from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
+from tests.support.servers import LOOPBACK, TriggeringProxy, start_server, wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
 
@@ -74,17 +74,6 @@ def test_read_is_due_after_the_only_bull_subscription_drops(server, masters):
         follower.read(masters)
         assert waiter.wait(follower, masters, 0.01)
         assert [batch.gap for batch in follower.read(masters)] == ["unsubscribed"]
-
-
-class TriggeringProxy(TcpProxy):
-    """Runs `action` once, just before the server gets a request that contains `trigger`."""
-
-    trigger = None
-
-    def asks(self, sent):
-        if self.trigger and self.trigger in sent:
-            self.trigger = None
-            self.action()
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from tests.support.backup_sites import (
     build_finish_script,
 )
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, TcpProxy, wait_until
+from tests.support.servers import LOOPBACK, TcpProxy, TriggeringProxy, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -304,13 +304,26 @@ def test_job_whose_id_is_listed_twice_is_lost_only_if_no_run_had_its_data(backup
 
 
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
-def test_keeps_a_job_that_may_have_run_without_data_before_its_id_was_reused(backup_env):
+@pytest.mark.parametrize("is_during_comparison", [False, True])
+def test_keeps_a_job_that_may_have_run_without_data_before_its_id_was_reused(
+    backup_env, is_during_comparison
+):
+    reuse_id = partial(backup_env.app, build_add_script("mails", 1))
     backup_env.app(build_add_script("mails", 1, "{}"))
-    with backup_env.backed_up():
+    with TriggeringProxy(backup_env.server.port) as proxy:
+        target = at_address(f"redis://{LOOPBACK}:{proxy.port}")
+        record = create_export(target, backup_env.store, HOUR_MS)
         backup_env.server.call("EXPIRE", "bull:mails:1", 9999)
         evict_counter(backup_env.server)
         backup_env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
-        backup_env.app(build_finish_script("mails", 1) + build_add_script("mails", 1))
+        backup_env.app(build_finish_script("mails", 1))
+        if is_during_comparison:
+            proxy.action = reuse_id
+            proxy.trigger = b"timestamp\r\n$11\r\nprocessedOn"  # the search for stubs
+        else:
+            reuse_id()
+        create_export(target, backup_env.store, HOUR_MS, previous=record)
+    assert backup_env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"1",)
     assert backup_env.losses() == [({"mails": 1}, True)]
 
 

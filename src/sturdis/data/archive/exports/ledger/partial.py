@@ -35,13 +35,14 @@ def mark_stub_jobs(
     """
     has_run = f"state IN {STARTED_STATES} AND step AND place IS NULL"
     condition = f"{has_run} AND presence = '' AND {_HAS_CONTENT_SQL}"
-    rows = table.select(entry, "serial, id, event, is_displaced", condition).fetchall()
+    rows = table.select(entry, "serial, id, event, timestamp, is_displaced", condition).fetchall()
     hashes = execute_pipeline(
         link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows]
     )
     traceless = []
-    for (serial, job, event, is_displaced), stored in zip(rows, hashes, strict=True):
-        values = (None, None) if is_displaced else stored  # the hash belongs to a newer job
+    for (serial, job, event, timestamp, is_displaced), stored in zip(rows, hashes, strict=True):
+        has_other_timestamp = isinstance(stored, tuple) and stored[0] not in (None, timestamp)
+        values = (None, None) if is_displaced or has_other_timestamp else stored
         if is_stub(values) and serial in entry.listed_twice and _count_runs(link, queue, job) <= 1:
             traceless.append(serial)  # only the second run left this stub
         elif is_stub(values):
