@@ -163,6 +163,22 @@ def test_manual_correction_resumes_a_queue_only_after_its_removed_jobs_are_gone(
 
 
 @needs_servers
+def test_queue_stays_paused_while_a_finished_job_is_active_again(env):
+    worker = "new library.Worker('mails', null, { connection, lockDuration: 36e5 })"
+    env.app(f"await add('mails'); await {worker}.getNextJob('t'); await queue('mails').pause()")
+    saved = env.save()
+    env.app("await (await queue('mails').getJob('1')).moveToCompleted(1, 't', false)")
+    env.app("await queue('mails').resume()")
+    with env.backup():
+        env.await_current()
+        env.come_back(saved=saved)
+        report_id = wait_for_differences(env)["id"]
+        result = sturdis("restore", env.address, "--into", env.url, "--loss", report_id, "--yes")
+    assert result.returncode == 1
+    assert env.server.call("HEXISTS", "bull:mails:meta", "paused")
+
+
+@needs_servers
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("env", [("--exports",)], indirect=True)
 def test_resume_after_an_automatic_restore_is_not_a_difference(env):

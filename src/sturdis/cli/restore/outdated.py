@@ -29,8 +29,8 @@ _SKIP_REASONS = {
     "active": "a job is active. Repeat this command once it no longer is",
     "was active": "a worker was processing the job at the restart. To run it again, add "
     "--rerun-active",
-    "unsafe resume": "resuming the queue could run finished or removed jobs. Correct the other "
-    "differences, then repeat this command",
+    correcting.UNSAFE_RESUME: "resuming the queue could run finished or removed jobs. Resolve the "
+    "other differences and repeat this command, or use `queues resume` if they may run",
     "changed": "the application has made another change",
 }
 
@@ -92,7 +92,7 @@ def correct(
                     backup.store, report, link, lambda difference, _item: difference in selected
                 )
             report = _refresh(opts, backup, link, report)
-    verdicts["unsafe resume"] = len(unsafe_resumes)
+    verdicts[correcting.UNSAFE_RESUME] += len(unsafe_resumes)
     if not opts.rerun_active:
         verdicts["was active"] = sum(
             item.was_active and item.is_correctable for item in report.differences

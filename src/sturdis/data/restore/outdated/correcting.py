@@ -42,6 +42,9 @@ BATCH_SIZE = 10
 
 PAUSE_REASON = "it was paused before the server restarted"
 
+UNSAFE_RESUME = "unsafe resume"
+"""The verdict for a queue that stays paused, because a finished or removed job could run."""
+
 
 class _Correction(NamedTuple):
     difference: Difference
@@ -85,6 +88,9 @@ def correct(
         save_undo(corrections)
         for batch in _iter_batches(corrections):
             checkpoint()
+            if _is_blocked_resume(batch[0], report, verdicts):
+                verdicts[batch[0].difference] = UNSAFE_RESUME
+                continue
             verdicts.update(zip((c.difference for c in batch), _apply(masters, batch), strict=True))
     applied = [item for item in corrections if verdicts[item.difference] == "corrected"]
     if len(applied) < len(corrections):
@@ -100,6 +106,16 @@ def correct(
     counts = Counter(verdicts.values())
     counts["added"] = sum(bool(item.difference.new_id) for item in applied)
     return report, counts
+
+
+def _is_blocked_resume(
+    correction: _Correction, report: RestartReport, verdicts: Mapping[Difference, str]
+) -> bool:
+    """Return whether this is a resume that could repeat a job that was skipped as active."""
+    if correction.difference.kind != "pause":
+        return False
+    settled = {item for item in report.differences if verdicts.get(item) != "active"}
+    return correction.difference in report.find_unsafe_resumes(settled)
 
 
 def _get_phase(correction: _Correction) -> int:
