@@ -236,6 +236,23 @@ def test_active_job_whose_hash_survives_is_restored_as_failed(backup_env):
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_retry_of_a_job_that_was_restored_as_failed_is_not_undone(backup_env):
+    worker = "new library.Worker('orders', null, { connection })"
+    backup_env.app(f"await add('orders'); await add('orders'); await {worker}.getNextJob('t')")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    restore(backup_env, "--no-pause")
+    file = str(backup_env.folder / "jobs.jsonl")
+    assert sturdis("queues", "export", backup_env.url, "--output", file).returncode == 0
+    backup_env.app("await (await queue('orders').getJob('1')).retry()")
+    backup_env.server.call("DEL", "bull:orders:wait")
+    assert sturdis("queues", "restore", backup_env.url, file, "--yes").returncode == 0
+    assert sorted(backup_env.server.call("LRANGE", "bull:orders:wait", 0, -1)) == [b"1", b"2"]
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
 def test_held_job_does_not_overwrite_the_new_job_with_its_id(backup_env):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with backup_env.backed_up():

@@ -490,7 +490,7 @@ def _infer_live_state(job: JobLine, details: str) -> JobLine | None:
         state = "completed" if is_completed == "1" else "failed"
         return replace(job, state=state, place=finished)
     # The restore fails it because it was active. A change log may lack the time when it started.
-    if job.fields.get("failedReason") == INTERRUPTED_MESSAGE:
+    if started and job.fields.get("failedReason") == INTERRUPTED_MESSAGE:
         return job
     # It was retried since it was saved.
     if not finished and has_run_since and job.state in FINISHED_STATES:
