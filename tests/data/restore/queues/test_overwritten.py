@@ -327,6 +327,22 @@ def test_keeps_a_job_that_may_have_run_without_data_before_its_id_was_reused(
     assert backup_env.losses() == [({"mails": 1}, True)]
 
 
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_job_that_runs_without_data_during_the_comparison_is_lost(backup_env):
+    backup_env.app(build_add_script("mails", 1, "{}"))
+    with TriggeringProxy(backup_env.server.port) as proxy:
+        target = at_address(f"redis://{LOOPBACK}:{proxy.port}")
+        record = create_export(target, backup_env.store, HOUR_MS)
+        for suffix in ("1", "meta"):  # without `meta` and `id`, the export does not find the queue
+            backup_env.server.call("EXPIRE", f"bull:mails:{suffix}", 9999)
+        evict_counter(backup_env.server)
+        proxy.action = partial(backup_env.app, build_finish_script("mails", 1))
+        proxy.trigger = b"timestamp\r\n$10\r\nfinishedOn"  # the search for surviving jobs
+        create_export(target, backup_env.store, HOUR_MS, previous=record)
+    assert backup_env.server.call("ZRANGE", "bull:mails:completed", 0, -1) == (b"1",)
+    assert backup_env.losses() == [({"mails": 1}, False)]
+
+
 @pytest.mark.parametrize(
     ("backup_env", "state", "package"),
     [

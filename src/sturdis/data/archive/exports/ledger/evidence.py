@@ -276,6 +276,10 @@ def _apply_new_events(
     """Apply the events that arrived during the read, and mark their jobs as present."""
     step = table.step
     catch_up(table, entry, link, queue=queue, now=live.read_progress(link, queue))
+    is_unchecked = "step > ? AND presence = ''"
+    entry.unchecked.update(
+        serial for (serial,) in table.select(entry, "serial", is_unchecked, step)
+    )
     table.update(entry, "presence = 'present'", "step > ? AND NOT is_displaced", step)
 
 

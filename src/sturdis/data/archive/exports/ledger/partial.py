@@ -34,7 +34,8 @@ def mark_stub_jobs(
     jobs that finished after an eviction and left no hash.
     """
     has_run = f"state IN {STARTED_STATES} AND step AND place IS NULL"
-    condition = f"{has_run} AND presence = '' AND {_HAS_CONTENT_SQL}"
+    unchecked = ", ".join(map(str, entry.unchecked))
+    condition = f"{has_run} AND (presence = '' OR serial IN ({unchecked})) AND {_HAS_CONTENT_SQL}"
     rows = table.select(entry, "serial, id, event, timestamp, is_displaced", condition).fetchall()
     hashes = execute_pipeline(
         link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows]
@@ -46,7 +47,7 @@ def mark_stub_jobs(
         if is_stub(values) and serial in entry.listed_twice and _count_runs(link, queue, job) <= 1:
             traceless.append(serial)  # only the second run left this stub
         elif is_stub(values):
-            table.update(entry, "state = 'waiting'", "serial = ?", serial)
+            table.update(entry, "state = 'waiting', presence = ''", "serial = ?", serial)
         # The hash was removed or overwritten, so it is unknown whether the job had its data.
         elif values == (None, None) and event_sort_key(event) > event_sort_key(
             entry.evicted_after or ""

@@ -91,6 +91,8 @@ class QueueEntry:
     """The IDs of the overwritten jobs that the later export still contains."""
     inheritors: set[int] = field(default_factory=set)
     """The serial numbers of new jobs whose ID also belongs to a finished job. See `stranded`."""
+    unchecked: set[int] = field(default_factory=set)
+    """The serial numbers of jobs that are assumed to exist only because they have new events."""
     listed_twice: set[int] = field(default_factory=set)
     """The serial numbers of completed jobs whose ID ran again, as it does after an overwrite."""
     obliterated_ms: int = 0
