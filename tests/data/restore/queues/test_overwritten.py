@@ -154,6 +154,7 @@ def test_restored_job_avoids_the_id_of_a_job_that_is_held_behind_a_retry(backup_
             "const owner = await worker.getNextJob('token');"
             f"{build_add_script('mails', 1, options)} await owner.moveToWait('token');"
         )
+    backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)  # as in a busy queue
     restore(backup_env)
     backup_env.app(build_finish_script("mails", 2))
     assert list_old_jobs(backup_env) == [*range(1, 13)]

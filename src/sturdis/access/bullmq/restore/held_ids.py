@@ -4,26 +4,35 @@ BullMQ overwrites any job with such an ID when it adds the held job. jobs.lua on
 are held behind an active job, but a job keeps holding another while it waits for a retry.
 """
 
-from itertools import islice
-
-from sturdis.access.bullmq import events
 from sturdis.access.bullmq.restore.destination import DestinationQueue
+from sturdis.access.bullmq.search import MAX_SCAN_COUNT
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import execute_pipeline
-
-MAX_EVENTS = 10_000
-"""How many events BullMQ keeps by default."""
+from sturdis.access.redis.client import RedisConnection, execute_pipeline, scan_batches
+from sturdis.errors import suppress_codes
 
 
-def read_held_ids(destination: DestinationQueue) -> dict[bytes, bytes]:
-    """Map each reserved ID to its deduplication ID. Reading events avoids a SCAN of all keys."""
-    link, queue = destination.link, destination.queue
-    with keyspace.using_database(link, queue.db):
-        newest = islice(events.read_range(link, queue, "XREVRANGE", "+", "-"), MAX_EVENTS)
-        names = {
-            event.fields.get(b"deduplicationId", b"")
-            for event in newest
-            if event.kind == "deduplicated"
-        }
-        ids = execute_pipeline(link, (("HGET", queue.key(b"dn:" + name), "jid") for name in names))
-    return {job: name for job, name in zip(ids, names, strict=True) if isinstance(job, bytes)}
+class HeldIdFinder:
+    """Finds reserved IDs with one scan of each database, however many queues it has."""
+
+    def __init__(self) -> None:
+        self._keys: dict[tuple[RedisConnection, int | None], set[bytes]] = {}
+
+    def read_ids(self, destination: DestinationQueue) -> dict[bytes, bytes]:
+        """Map each reserved ID of a queue to its deduplication ID."""
+        link, queue = destination.link, destination.queue
+        prefix = queue.key(b"dn:")
+        with keyspace.using_database(link, queue.db):
+            if (link, queue.db) not in self._keys:
+                self._keys[link, queue.db] = _scan_held_keys(link)
+            keys = [key for key in self._keys[link, queue.db] if key.startswith(prefix)]
+            ids = execute_pipeline(link, (("HGET", key, "jid") for key in keys))
+        pairs = zip(ids, keys, strict=True)
+        return {job: key.removeprefix(prefix) for job, key in pairs if isinstance(job, bytes)}
+
+
+def _scan_held_keys(link: RedisConnection) -> set[bytes]:
+    keys: set[bytes] = set()
+    with suppress_codes("target.refused"):  # a restore does not require permission to scan
+        for batch in scan_batches(link, "MATCH", "*:dn:*", at_once=MAX_SCAN_COUNT):
+            keys.update(batch)
+    return keys

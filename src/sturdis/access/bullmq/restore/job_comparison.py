@@ -159,6 +159,7 @@ class JobComparison:
         self._results: dict[int, list[str]] = {}
         """Results of completed and removed children, keyed by the parent's file offset."""
         self.next_jobs = NextJobIndex()
+        self._held_ids = held_ids.HeldIdFinder()
 
     def select_rows(self, columns: str, condition: str, *values: object) -> Iterator[Any]:
         """Yield the columns of the jobs that meet a condition."""
@@ -430,7 +431,7 @@ class JobComparison:
             return
         conflicts = [
             (offset,)
-            for job, name in held_ids.read_held_ids(destination).items()
+            for job, name in self._held_ids.read_ids(destination).items()
             for offset in self.select_offsets(f"{is_missing} AND id = ?", number, job)
             if name not in map(to_bytes, self.read_job(offset).deduplication[:1])
         ]
