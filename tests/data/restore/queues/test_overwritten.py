@@ -126,13 +126,14 @@ def test_restores_a_job_that_is_overwritten_just_after_an_export_has_read_it(
     with JobReadProxy(backup_env.server.port) as proxy, ExitStack() as stack:
         target = at_address(f"redis://{LOOPBACK}:{proxy.port}")
         recorder = JournalRecorder(target, backup_env.store, lambda _notice: None, pace)
-        journal = stack.enter_context(closing(recorder)) if has_journal else None
+        stack.enter_context(closing(recorder))
+        journal = recorder if has_journal else None
         export = partial(create_export, target, backup_env.store, HOUR_MS, journal=journal)
         record = export()
         if has_lost_events:
             backup_env.server.call("EXPIRE", "bull:mails:events", 9999)
         evict_counter(backup_env.server)
-        proxy.action = partial(backup_env.app, build_add_script("mails", 1))
+        proxy.action = partial(backup_env.plant, "mails", 1)
         record = export(previous=record)
         assert record.queues[0].before.last_id < record.queues[0].progress.last_id
         backup_env.app(build_finish_script("mails", completed))
@@ -309,7 +310,7 @@ def test_job_whose_id_is_listed_twice_is_lost_only_if_no_run_had_its_data(backup
 def test_keeps_a_job_that_may_have_run_without_data_before_its_id_was_reused(
     backup_env, is_during_comparison
 ):
-    reuse_id = partial(backup_env.app, build_add_script("mails", 1))
+    reuse_id = partial(backup_env.plant, "mails", 1)
     backup_env.app(build_add_script("mails", 1, "{}"))
     with TriggeringProxy(backup_env.server.port) as proxy:
         target = at_address(f"redis://{LOOPBACK}:{proxy.port}")
@@ -337,10 +338,15 @@ def test_job_that_runs_without_data_during_the_comparison_is_lost(backup_env):
         for suffix in ("1", "meta"):  # without `meta` and `id`, the export does not find the queue
             backup_env.server.call("EXPIRE", f"bull:mails:{suffix}", 9999)
         evict_counter(backup_env.server)
-        proxy.action = partial(backup_env.app, build_finish_script("mails", 1))
+        start_job = [  # a stand-in for a worker, which could take longer than the reply timeout
+            ("RPOPLPUSH", "bull:mails:wait", "bull:mails:active"),
+            ("HSET", "bull:mails:1", "processedOn", 1),
+            ("XADD", "bull:mails:events", "*", "event", "active", "jobId", 1, "prev", "waiting"),
+        ]
+        proxy.action = partial(backup_env.server.call_all, start_job)
         proxy.trigger = b"timestamp\r\n$10\r\nfinishedOn"  # the search for surviving jobs
         create_export(target, backup_env.store, HOUR_MS, previous=record)
-    assert backup_env.server.call("ZRANGE", "bull:mails:completed", 0, -1) == (b"1",)
+    assert backup_env.server.call("LRANGE", "bull:mails:active", 0, -1) == (b"1",)
     assert backup_env.losses() == [({"mails": 1}, False)]
 
 
