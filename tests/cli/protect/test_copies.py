@@ -1,9 +1,12 @@
 """A copy of a deployment cannot take its backup, and a real replacement can."""
 
 import json
+import os
+import signal
 from contextlib import ExitStack
 
 import pytest
+from msgspec.structs import replace
 
 from sturdis.data.archive import lease
 from sturdis.data.archive.ownership.records import OWNER_OBJECT, DeploymentRecords
@@ -94,6 +97,26 @@ def test_production_takes_backup_back_from_unrecognized_clone(create, store, has
 
 
 @pytest.mark.parametrize("exports", MODES)
+def test_production_resumes_its_backup_after_a_copy_took_it_during_a_freeze(create, store):
+    production = create("production")
+    jobs = start_with_jobs(production, store)
+    os.killpg(production.instance.process.pid, signal.SIGSTOP)
+    copy = create("copy")
+    copy.add_jobs(5)
+    copy.deploy(STURDIS_AUTO_RESTORE="false", STURDIS_MAX_UNOBSERVED="")
+    copy.wait_for_backup(store)
+
+    os.killpg(production.instance.process.pid, signal.SIGCONT)
+
+    copy.instance.wait_for_log(REFUSAL)
+    production.wait_for_backup(store)
+    production.instance.wait_for_checks(3)
+    assert production.list_jobs() == jobs
+    production.crash_redis()
+    wait_for_jobs(production, jobs)
+
+
+@pytest.mark.parametrize("exports", MODES)
 def test_environment_id_distinguishes_preview_from_replacement(create, store):
     old = create("production", RAILWAY_ENVIRONMENT_ID="1", STURDIS_NAME="shop")
     jobs = start_with_jobs(old, store)
@@ -133,6 +156,10 @@ def test_rejects_a_copy_that_first_starts_while_production_is_redeployed(create,
     start_with_jobs(production, store)
     production.instance.stop()
     copy.crash_redis()  # so that the two servers were never seen running at once
+    # A stand-in for another machine. On the same one, two deployments can outlast the grace period.
+    records = DeploymentRecords(store)
+    owner = records.read_owner()
+    records.write_owner(replace(owner, deployment=replace(owner.deployment, boot_id="other")))
 
     copy.deploy().wait_for_log("for another backup process to exit")
     production.deploy()

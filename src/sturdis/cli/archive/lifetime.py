@@ -81,6 +81,7 @@ def own_backup(
             yield None
             return
         with keeper.running():
+            keeper.wait_for_displaced_copy()
             yield keeper
     if keeper.is_displaced:
         raise admission.build_error(decision.RAN_ALONGSIDE)

@@ -22,6 +22,7 @@ from sturdis.errors import ArchiveError, SturdisError, UsageError
 if TYPE_CHECKING:
     from sturdis.data.archive.heartbeat import HeartbeatSender
     from sturdis.data.archive.notices import Notice
+    from sturdis.data.archive.ownership.keeper import OwnerKeeper
     from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
     from sturdis.data.restore.auto.run import AutoRestorer
     from sturdis.model.target import TargetRequest
@@ -200,7 +201,7 @@ def run_command(
     target = source.server(output, "run")
     stop = options["stop"] = Event()
     with ExitStack() as stack:
-        restorer = _start_companions(stack, output, source.store, target, options)
+        restorer, keeper = _start_companions(stack, output, source.store, target, options)
         if stop.is_set():
             return
         policy = MaintenancePolicy(
@@ -227,6 +228,7 @@ def run_command(
             stop=stop,
             auto_restore=options["auto_restore"],
             is_restoring=lambda: restorer is not None and restorer.is_restoring,
+            wait_for_copy=lambda: keeper is not None and keeper.wait_for_displaced_copy(),
         )
 
 
@@ -236,7 +238,7 @@ def _start_companions(
     store: str,
     target: "TargetRequest",
     options: dict[str, Any],
-) -> "AutoRestorer | None":
+) -> "tuple[AutoRestorer | None, OwnerKeeper | None]":
     """Start the restorer, claim the backup, and update `options` with the outcome."""
     from sturdis.access.connect.server import at_address
     from sturdis.cli.archive import lifetime, outdated_screen
@@ -294,7 +296,7 @@ def _start_companions(
             supervisor(notice)
 
     options["listener"] = listener
-    return restorer
+    return restorer, keeper
 
 
 def _make_heartbeat(option_value: str | None) -> "HeartbeatSender | None":

@@ -144,6 +144,8 @@ class ContinuousExporter:
         is_restoring: Returns whether this process is restoring jobs, which
             postpones early exports.
         auto_restore: Whether this process restores lost jobs, to be recorded in the lease.
+        wait_for_copy: If a copy of the deployment has used the backup since the last call, waits
+            for it to stop and returns True. Its export must not remain the newest.
     """
 
     def __init__(
@@ -160,7 +162,9 @@ class ContinuousExporter:
         expect: Sequence[str] = (),
         is_restoring: Callable[[], bool] = lambda: False,
         auto_restore: bool = False,
+        wait_for_copy: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._wait_for_copy = wait_for_copy
         self._is_restoring = is_restoring
         is_billed = providers.is_billed_per_command(server.address) if thrifty is None else thrifty
         self._is_billed = is_billed
@@ -282,6 +286,8 @@ class ContinuousExporter:
         earliest = started_at + 2 * duration  # pause for at least as long as the export took
         while True:
             self._journal.require_running()
+            if self._wait_for_copy():
+                return
             due = started_at + self._interval
             if self._is_restoring():
                 # An export ends the journal, which shows the restored jobs that have already run.

@@ -20,9 +20,6 @@ from sturdis.data.archive.stores import listing_cache, listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, TargetError, suppress_codes
 
-ANSWER_SECONDS = 8.0
-"""How long a running process has to answer a token."""
-
 ANSWER_POLL_SECONDS = 0.5
 
 MAX_RECHECK_SECONDS = 300.0
@@ -189,7 +186,7 @@ class Admission:
         """Ask who is running. An answer only counts if our server was up before and after it."""
         run_ids = self._candidate.run_ids
         tokens = {self._records.write_token()}
-        end = time.monotonic() + ANSWER_SECONDS
+        end = time.monotonic() + records.ANSWER_SECONDS
         while not self._stop.wait(ANSWER_POLL_SECONDS):
             is_final = time.monotonic() >= end
             stored = self._records.read_owner()

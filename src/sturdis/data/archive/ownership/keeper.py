@@ -1,6 +1,7 @@
 """Keeps the owner's record current while its backup process runs."""
 
 import secrets
+import time
 from collections.abc import Iterator
 from concurrent import futures
 from contextlib import contextmanager, suppress
@@ -59,6 +60,7 @@ class OwnerKeeper:
         """The owner's record, as this process last wrote it."""
         self.has_reclaimed = False
         """Whether the newest restore point may be a copy's, which has to be adopted."""
+        self._reclaimed_at: float | None = None
 
     def claim(self, unrecorded_owner: DeploymentIdentity | None) -> None:
         """Become the owner of an existing backup.
@@ -71,6 +73,14 @@ class OwnerKeeper:
             stored = DeploymentRecord(unrecorded_owner)
         self._write(stored, self._answered_token, is_server_up=True)
         self._is_active = True
+
+    def wait_for_displaced_copy(self) -> bool:
+        """After a reclaim, give the copy's process time to stop writing, and return True once."""
+        reclaimed_at, self._reclaimed_at = self._reclaimed_at, None
+        if reclaimed_at is None:
+            return False
+        self._stop.wait(reclaimed_at + records.ANSWER_SECONDS - time.monotonic())
+        return True
 
     def on_notice(self, notice: object) -> None:
         """Record the server once it is backed up. A new backup has no owner before that."""
@@ -193,6 +203,7 @@ class OwnerKeeper:
         """Return the record that replaces another server's."""
         if self._is_ours(stored.predecessor):
             self.has_reclaimed = True
+            self._reclaimed_at = time.monotonic()
             self._records.add_copy(stored.deployment)
             return DeploymentRecord(self._deployment)
         record = DeploymentRecord(self._deployment)

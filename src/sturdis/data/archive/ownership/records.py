@@ -28,6 +28,9 @@ COPY_PREFIX = f"{PREFIX}copy-"
 
 POLL_SECONDS = 2.0
 
+ANSWER_SECONDS = 8.0
+"""How long a running process has to answer a token."""
+
 REFRESH_MS = 300_000
 """How often a running process rewrites its record if nobody asks."""
 
