@@ -105,12 +105,16 @@ TEMPLATE_CONSTANTS = {
 """Rendering and validation constants shared with the chart's templates."""
 
 
+def get_environment_specs(file: SpecFile) -> dict[str, Spec]:
+    """Return the spec of each environment, or the top-level one if the file has no environments."""
+    specs = {name: item.spec for name, item in file.environments.items()}
+    return specs or {BASE_ENVIRONMENT: file.base.spec}
+
+
 def render_chart(file: SpecFile) -> FileTree:
     """Return the chart's files, sorted by path."""
     spec = file.base.spec
-    deployments = {name: item.spec for name, item in file.environments.items()} or {
-        BASE_ENVIRONMENT: spec
-    }
+    deployments = get_environment_specs(file)
     files = {
         f"environments/{name}.yaml": _render_objects(item) for name, item in deployments.items()
     }

@@ -49,19 +49,15 @@ def check_environments(
     """Add problems and warnings to the plan by comparing each environment with its old files."""
     name = file.base.spec.name
     is_chart = plan.sums_path == chart.checksum_file_path(file)
-    deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
-    pairs = [(environment, environment) for environment in deployments]
-    if switch := previous_render.find_environment_switch(name, found, rendered):
-        pairs.append(switch)
-        old, new = switch
-        warning = (
-            f"the deployed environment changes from {old} to {new}\n"
-            "if that is not intended, select the environment with --env or gitops.environment"
-        )
-        plan = replace(plan, warnings=(*plan.warnings, warning))
-    for old, new in pairs:
-        spec = deployments[new].spec
-        label = new if old == new else f"{old} to {new}"
+    for succession in previous_render.iter_successions(file, found, rendered):
+        old, new, spec = succession
+        label = succession.label
+        if old != new:
+            warning = (
+                f"the deployed environment changes from {old} to {new}\n"
+                "if that is not intended, select the environment with --env or gitops.environment"
+            )
+            plan = replace(plan, warnings=(*plan.warnings, warning))
         before = _summarize_stateful_set(previous_render.load_stateful_set(name, old, found))
         after = (
             _summarize_stateful_set(objects.deployment(spec)["statefulset.yaml"])
@@ -88,11 +84,10 @@ def check_other_form(
     These are only warnings, because the two can also be separate deployments.
     """
     compared = replace(plan, problems=())
-    deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
-    for environment, deployment in deployments.items():
+    for environment, spec in chart.get_environment_specs(file).items():
         old = previous_render.load_stateful_set(file.base.spec.name, environment, found)
         before = _summarize_stateful_set(old)
-        after = _summarize_stateful_set(objects.deployment(deployment.spec)["statefulset.yaml"])
+        after = _summarize_stateful_set(objects.deployment(spec)["statefulset.yaml"])
         if before and after:
             compared = _check_data_safety(compared, environment, before, after)
             compared = check_image_change(compared, before.image, after.image, f"{environment}: ")

@@ -3,15 +3,30 @@
 A file that cannot be parsed is treated as missing here; the plan reports it as edited.
 """
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 import yaml
 
 from sturdis.deploy.gitops import chart, tree
 from sturdis.model.manifests import STATEFUL_SET, Manifest
+from sturdis.model.spec import Spec
+from sturdis.model.spec.file import SpecFile
 
 PARSE_ERRORS = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError)
+
+
+class Succession(NamedTuple):
+    """A previously rendered environment, and the environment that will take over its data."""
+
+    old: str
+    new: str
+    spec: Spec
+
+    @property
+    def label(self) -> str:
+        """The prefix for messages about this change."""
+        return self.new if self.old == self.new else f"{self.old} to {self.new}"
 
 
 def load_stateful_set(name: str, environment: str, found: Mapping[str, str]) -> Manifest | None:
@@ -57,12 +72,24 @@ def get_selected_environment(name: str, files: Mapping[str, str]) -> str | None:
         return None
 
 
-def find_environment_switch(
+def _find_environment_switch(
     name: str, found: Mapping[str, str], rendered: Mapping[str, str]
 ) -> tuple[str, str] | None:
     """Return the environments that the old and the new files deploy, if they differ."""
     old, new = (get_selected_environment(name, files) for files in (found, rendered))
     return (old, new) if old and new and old != new else None
+
+
+def iter_successions(
+    file: SpecFile, found: Mapping[str, str], rendered: Mapping[str, str]
+) -> Iterator[Succession]:
+    """Yield each environment as its own successor, and then any change of the deployed one."""
+    specs = chart.get_environment_specs(file)
+    for environment, spec in specs.items():
+        yield Succession(environment, environment, spec)
+    if switch := _find_environment_switch(file.base.spec.name, found, rendered):
+        old, new = switch
+        yield Succession(old, new, specs[new])
 
 
 def _load_yaml(text: str) -> Any:

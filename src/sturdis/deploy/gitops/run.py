@@ -134,13 +134,13 @@ def _build_plan(
 
 def _iter_access_warnings(file: SpecFile) -> Iterable[str]:
     """Yield each password warning, with its environments unless all of them have it."""
-    deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
+    specs = chart.get_environment_specs(file)
     environments: dict[str, list[str]] = {}
-    for name, deployment in deployments.items():
-        for warning in get_access_warnings(deployment.spec):
+    for name, spec in specs.items():
+        for warning in get_access_warnings(spec):
             environments.setdefault(warning, []).append(name)
     for warning, names in environments.items():
-        yield warning if len(names) == len(deployments) else f"{', '.join(names)}: {warning}"
+        yield warning if len(names) == len(specs) else f"{', '.join(names)}: {warning}"
 
 
 def _find_takeover_problems(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
-from sturdis.deploy.gitops import chart, previous_render
+from sturdis.deploy.gitops import previous_render
 from sturdis.model.commands import Commands
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import downtime, hand_over, metadata, network, objects, workload
@@ -28,22 +28,17 @@ def iter_warnings(
         rendered: The new files, which may deploy another environment.
     """
     name = file.base.spec.name
-    deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
-    pairs = [(environment, environment) for environment in deployments]
-    if switch := previous_render.find_environment_switch(name, found, rendered or {}):
-        pairs.append(switch)
-    for old, new in pairs:
-        label = new if old == new else f"{old} to {new}"
-        before = previous_render.load_stateful_set(name, old, found)
-        spec = objects.ensure_sentinel_password(deployments[new].spec)
-        env_args = ("--env", new) if file.environments else ()
+    for succession in previous_render.iter_successions(file, found, rendered or {}):
+        before = previous_render.load_stateful_set(name, succession.old, found)
+        spec = objects.ensure_sentinel_password(succession.spec)
+        env_args = ("--env", succession.new) if file.environments else ()
         prepare = commands.sturdis("apply", "--prepare", *env_args)
         with suppress(
             *previous_render.PARSE_ERRORS
         ):  # edited by hand, which the plan already reports
             if before and metadata.is_rendered(before):
                 for warning in _deployment_warnings(spec, before, prepare):
-                    yield f"{label}: {warning}"
+                    yield f"{succession.label}: {warning}"
 
 
 def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator[str]:
