@@ -1,6 +1,7 @@
 """Restores jobs lost in a restart or failover, once the backup has detected the loss."""
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
@@ -97,7 +98,8 @@ class AutoRestorer:
         self._handled_run_id = ""
         """The run ID of the last server process that was fully handled."""
         self._claimed_run_id = ""
-        self._failures = 0
+        self._failures = Counter[str]()
+        """The number of failed attempts for each run ID."""
         self.is_restoring = False
         self.doubtful_run_ids: tuple[str, ...] = ()
         """Server processes that may belong to a copy of the deployment."""
@@ -254,7 +256,6 @@ class AutoRestorer:
                     restores.update(backup.store, record)
                     claimed = record
             self._claimed_run_id = server.run_id
-            self._failures = 0
             self._report(record)
             self._restore(backup, [*losses], claimed, outage)
 
@@ -311,8 +312,8 @@ class AutoRestorer:
                 cause += f". {units.capitalize(error.do)}"
             # If the server has crashed, the record stays open for the process that replaces it.
             if live.is_running(server, started.run_id):
-                self._failures += 1
-            if self._failures < MAX_ATTEMPTS:
+                self._failures[started.run_id] += 1
+            if self._failures[started.run_id] < MAX_ATTEMPTS:
                 self._report(
                     AutoRestoreWarning(f"the restore was interrupted, and will resume: {cause}")
                 )
