@@ -195,14 +195,23 @@ class TcpProxy(socketserver.ThreadingTCPServer):
 
 
 class TriggeringProxy(TcpProxy):
-    """Runs `action` once, just before the server gets a request that contains `trigger`."""
+    """Runs `action` once, just before the server gets a request that contains `trigger`.
+
+    With `reply_trigger`, it runs just before the client gets a reply that contains it.
+    """
 
     trigger: bytes | None = None
+    reply_trigger: bytes | None = None
     action: Callable[[], object]
 
     def asks(self, sent: bytes) -> None:
         if self.trigger and self.trigger in sent:
             self.trigger = None
+            self.action()
+
+    def answers(self, sent: bytes) -> None:
+        if self.reply_trigger and self.reply_trigger in sent:
+            self.reply_trigger = None
             self.action()
 
 

@@ -15,6 +15,7 @@ from weakref import WeakSet
 from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import SORTED_SET_STATES
+from sturdis.access.bullmq.lists import ListScanner
 from sturdis.access.redis import budget, ranges, reply_limits
 from sturdis.access.redis.client import (
     RedisConnection,
@@ -24,6 +25,7 @@ from sturdis.access.redis.client import (
 )
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.layout import RedisType
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
@@ -544,6 +546,19 @@ def _iter_pages(
         (reply,) = execute_pipeline(
             link, [_build_page_command(kind, key, cursor)], measure=False
         )  # the whole key fits
+
+
+def scan_state_ids(
+    link: RedisConnection, queue: Queue, skipped_states: Container[str]
+) -> Iterator[Sequence[bytes]]:
+    """Yield the IDs in a queue's lists and sets in pages, possibly with duplicates."""
+    for state in reversed(STATES):  # follow the direction in which jobs move
+        if state.name in skipped_states:
+            continue
+        if state.count == "LLEN":
+            yield from ListScanner(link, queue.key(state.part))
+        else:
+            yield from scan_members(link, queue.key(state.part.encode()))
 
 
 def scan_members(link: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:

@@ -21,7 +21,7 @@ from tests.support.backup_sites import (
     build_finish_script,
 )
 from tests.support.running import sturdis
-from tests.support.servers import LOOPBACK, TcpProxy, TriggeringProxy, wait_until
+from tests.support.servers import LOOPBACK, TriggeringProxy, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -103,17 +103,6 @@ def test_keeps_loss_open_when_the_overwriting_job_completes(backup_env):
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
 
-class JobReadProxy(TcpProxy):
-    """Runs `action` once, after the server has read the old jobs and before the client has them."""
-
-    action = None
-
-    def answers(self, sent):
-        if self.action and b'{"n":1}' in sent:
-            action, self.action = self.action, None
-            action()
-
-
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
 @pytest.mark.parametrize("has_journal", [False, True])
 @pytest.mark.parametrize("has_lost_events", [False, True])
@@ -123,7 +112,7 @@ def test_restores_a_job_that_is_overwritten_just_after_an_export_has_read_it(
 ):
     backup_env.app(OLD_JOBS)
     pace = PollIntervals(read_seconds=0.01, look_seconds=3600)
-    with JobReadProxy(backup_env.server.port) as proxy, ExitStack() as stack:
+    with TriggeringProxy(backup_env.server.port) as proxy, ExitStack() as stack:
         target = at_address(f"redis://{LOOPBACK}:{proxy.port}")
         recorder = JournalRecorder(target, backup_env.store, lambda _notice: None, pace)
         stack.enter_context(closing(recorder))
@@ -134,6 +123,7 @@ def test_restores_a_job_that_is_overwritten_just_after_an_export_has_read_it(
             backup_env.server.call("EXPIRE", "bull:mails:events", 9999)
         evict_counter(backup_env.server)
         proxy.action = partial(backup_env.plant, "mails", 1)
+        proxy.reply_trigger = b'{"n":1}'
         record = export(previous=record)
         assert record.queues[0].before.last_id < record.queues[0].progress.last_id
         backup_env.app(build_finish_script("mails", completed))
@@ -143,11 +133,17 @@ def test_restores_a_job_that_is_overwritten_just_after_an_export_has_read_it(
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
 
-@pytest.mark.parametrize("backup_env", [StreamEnv, ExportsEnv], indirect=True)
-def test_restored_job_avoids_the_id_of_a_job_that_is_held_behind_a_retry(backup_env):
+@pytest.mark.parametrize(
+    ("backup_env", "may_scan"),
+    [(StreamEnv, True), (ExportsEnv, True), (ExportsEnv, False)],
+    indirect=["backup_env"],
+)
+def test_restored_job_avoids_the_id_of_a_job_that_is_held_behind_a_retry(backup_env, may_scan):
+    file = str(backup_env.folder / "jobs.jsonl")
     options = "{ deduplication: { id: 'sync', keepLastIfActive: true } }"
     worker = "const worker = new library.Worker('mails', null, { connection });"
     backup_env.app(OLD_JOBS)
+    assert sturdis("queues", "export", backup_env.url, "-o", file).returncode == 0
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
         backup_env.app(
@@ -155,8 +151,13 @@ def test_restored_job_avoids_the_id_of_a_job_that_is_held_behind_a_retry(backup_
             "const owner = await worker.getNextJob('token');"
             f"{build_add_script('mails', 1, options)} await owner.moveToWait('token');"
         )
-    backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)  # as in a busy queue
-    restore(backup_env)
+        backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)  # as in a busy queue
+    if may_scan:
+        restore(backup_env)
+    else:
+        backup_env.server.call("ACL", "SETUSER", "default", "-scan")
+        result = sturdis("queues", "restore", backup_env.url, file, "--new-ids", "--yes")
+        assert result.returncode == 0, result.stderr
     backup_env.app(build_finish_script("mails", 2))
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
@@ -327,6 +328,25 @@ def test_keeps_a_job_that_may_have_run_without_data_before_its_id_was_reused(
         create_export(target, backup_env.store, HOUR_MS, previous=record)
     assert backup_env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"1",)
     assert backup_env.losses() == [({"mails": 1}, True)]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_job_that_runs_without_data_just_after_it_was_added_is_lost(backup_env):
+    backup_env.app(OLD_JOBS)
+    target = at_address(backup_env.url)
+    pace = PollIntervals(read_seconds=0.01, look_seconds=3600)
+    with closing(JournalRecorder(target, backup_env.store, lambda _notice: None, pace)) as journal:
+        export = partial(create_export, target, backup_env.store, HOUR_MS, journal=journal)
+        record = export()
+        backup_env.plant("mails", 1)
+        journal.sync()
+        backup_env.server.call("EXPIRE", "bull:mails:13", 9999)
+        evict_counter(backup_env.server)
+        backup_env.server.call("SET", "bull:mails:id", 13)
+        backup_env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lfu")
+        backup_env.app(build_finish_script("mails", 1))
+        export(previous=record)
+    assert backup_env.losses() == [({"mails": 1}, False)]
 
 
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)

@@ -4,18 +4,22 @@ BullMQ overwrites any job with such an ID when it adds the held job. jobs.lua on
 are held behind an active job, but a job keeps holding another while it waits for a retry.
 """
 
+from collections.abc import Iterator
+
+from sturdis.access.bullmq import reader
 from sturdis.access.bullmq.restore.destination import DestinationQueue
 from sturdis.access.bullmq.search import MAX_SCAN_COUNT
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline, scan_batches
 from sturdis.errors import suppress_codes
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 
 class HeldIdFinder:
     """Finds reserved IDs with one scan of each database, however many queues it has."""
 
     def __init__(self) -> None:
-        self._keys: dict[tuple[RedisConnection, int | None], set[bytes]] = {}
+        self._keys: dict[tuple[RedisConnection, int | None], set[bytes] | None] = {}
 
     def read_ids(self, destination: DestinationQueue) -> dict[bytes, bytes]:
         """Map each reserved ID of a queue to its deduplication ID."""
@@ -24,15 +28,26 @@ class HeldIdFinder:
         with keyspace.using_database(link, queue.db):
             if (link, queue.db) not in self._keys:
                 self._keys[link, queue.db] = _scan_held_keys(link)
-            keys = [key for key in self._keys[link, queue.db] if key.startswith(prefix)]
+            candidates = self._keys[link, queue.db]
+            if candidates is None:
+                candidates = {*_iter_possible_keys(link, queue)}
+            keys = [key for key in candidates if key.startswith(prefix)]
             ids = execute_pipeline(link, (("HGET", key, "jid") for key in keys))
         pairs = zip(ids, keys, strict=True)
         return {job: key.removeprefix(prefix) for job, key in pairs if isinstance(job, bytes)}
 
 
-def _scan_held_keys(link: RedisConnection) -> set[bytes]:
-    keys: set[bytes] = set()
-    with suppress_codes("target.refused"):  # a restore does not require permission to scan
-        for batch in scan_batches(link, "MATCH", "*:dn:*", at_once=MAX_SCAN_COUNT):
-            keys.update(batch)
-    return keys
+def _scan_held_keys(link: RedisConnection) -> set[bytes] | None:
+    """Return the keys of all held jobs in a database, or None if the user may not scan it."""
+    with suppress_codes("target.refused"):
+        batches = scan_batches(link, "MATCH", "*:dn:*", at_once=MAX_SCAN_COUNT)
+        return {key for batch in batches for key in batch}
+    return None
+
+
+def _iter_possible_keys(link: RedisConnection, queue: Queue) -> Iterator[bytes]:
+    """Yield the key in which each deduplicated job would hold another. This reads every job."""
+    for ids in reader.scan_state_ids(link, queue, FINISHED_STATES):
+        for name in execute_pipeline(link, (("HGET", queue.key(job), "deid") for job in ids)):
+            if isinstance(name, bytes):
+                yield queue.key(b"dn:" + name)

@@ -426,7 +426,8 @@ class JobComparison:
 
     def _find_reserved_ids(self, number: int, destination: DestinationQueue) -> None:
         """Treat an ID that is reserved for another job, which is held back, as a conflict."""
-        is_missing = "queue = ? AND verdict = 'back'"
+        # With a custom ID, the held job would be a newer version of the same job.
+        is_missing = "queue = ? AND verdict = 'back' AND CAST(id AS INTEGER) > 0"
         if not any(self.select_rows("1", f"{is_missing} LIMIT 1", number)):
             return
         conflicts = [

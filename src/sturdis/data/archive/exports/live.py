@@ -242,6 +242,11 @@ def extract_replication_ids(master_infos: Sequence[Mapping[str, str]]) -> tuple[
     return tuple(filter(_REPLICATION_ID_PATTERN.fullmatch, ids))
 
 
+def may_any_master_evict_jobs(masters: Masters) -> bool:
+    """Read each master's policy, and apply `may_evict_jobs`."""
+    return any(map(may_evict_jobs, read_master_info(masters, "memory")))
+
+
 def may_evict_jobs(fields: Mapping[str, str]) -> bool:
     """Check a server's INFO to see whether evicted keys could include jobs.
 

@@ -10,6 +10,7 @@ bulk_deletions.py runs these steps:
 2. repeat_losses.py adds restored jobs that no export contains yet.
 3. evidence.py marks the jobs that the server still has, and partial.py those that are damaged.
    After a restart, restarts.py works out which jobs of Bull the server came back with.
+   mistaken_identity.py undoes the events that turn out to belong to another job.
 4. classify.py groups the other jobs by cause, using the rules in verdicts.py.
 5. recording.py stores each group, so that it can be restored later.
 

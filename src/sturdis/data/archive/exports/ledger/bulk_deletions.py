@@ -5,7 +5,7 @@ Every function raises `ArchiveError` if the store fails or the export is damaged
 """
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
 
@@ -17,6 +17,7 @@ from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local import clock
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.journal.segments import JournalSegment
 from sturdis.data.archive.exports.ledger import evidence, job_table, lag, repeat_losses, restarts
 from sturdis.data.archive.exports.ledger.job_table import JobTable, QueueChangedError
 from sturdis.data.archive.exports.ledger.lag import BackupCoverage, QueueLag
@@ -32,6 +33,7 @@ from sturdis.data.archive.exports.records import (
     ExportQueueState,
     ExportRecord,
     QueueCounters,
+    ServerCounters,
 )
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, suppress_codes
@@ -103,14 +105,14 @@ def record_between_exports(
     names = segments.list_since(store, base.time_ms) if base.is_journaled or followed else []
 
     def compare(unchanged: Collection[Queue]) -> LossFindings:
-        with _open_job_table(base, later.only_db, server, later.counters.run_ids) as table:
+        with _open_job_table(base, later.only_db, server, later.counters) as table:
             for name in unchanged:
                 table.get_entry(name).is_unchanged = True
             # The file can also have a queue that its record lacks, if it was deleted mid-export.
             is_same_file = later.size == base.size and len(later.queues) == len(base.queues)
             if table.changed_entries or not is_same_file:
                 table.load(read_lines(store, base, checkpoint))
-            for segment in compact_segments(segments.read(store, names)):
+            for segment in _read_segments(store, table, names):
                 checkpoint()
                 table.replay(
                     segment, is_early=segment.time_ms < later.time_ms, export_ms=later.time_ms
@@ -144,7 +146,7 @@ def record_since_export(
     only_db = None if server.pairing.is_source else server.pairing.from_db
 
     def compare(base: ExportRecord) -> LossFindings:
-        with _open_job_table(base, only_db, server, live.read_run_ids(server.masters)) as table:
+        with _open_job_table(base, only_db, server, live.read_counters(server.masters)) as table:
             table.load(storage.read_lines(store, table.base))
             is_running, coverage = _wait_for_archiver(store, table, server)
             states, coverage = _refresh_from_server(store, table, server, coverage)
@@ -248,7 +250,7 @@ def _replay_new_segments(store: Store, table: JobTable, *, only_bull: bool = Fal
     """Replay new segments, optionally for Bull queues only, and return all segment names."""
     names = segments.list_since(store, table.base.time_ms)
     new = [name for name in names if name not in table.segments]
-    for segment in compact_segments(segments.read(store, new)):
+    for segment in _read_segments(store, table, new):
         if only_bull:
             bull_queues = {name for name, entry in table.entries.items() if entry.is_bull}
             blocks = [block for block in segment.blocks if block.name in bull_queues]
@@ -256,6 +258,12 @@ def _replay_new_segments(store: Store, table: JobTable, *, only_bull: bool = Fal
         else:
             table.replay(segment)
     return names
+
+
+def _read_segments(store: Store, table: JobTable, names: Sequence[str]) -> Iterable[JournalSegment]:
+    stored = segments.read(store, names)
+    # Compaction drops the data of the jobs that complete.
+    return stored if table.may_have_evicted_jobs else compact_segments(stored)
 
 
 def _wait_for_journal(
@@ -277,10 +285,13 @@ def _wait_for_journal(
 
 @contextmanager
 def _open_job_table(
-    base: ExportRecord, only_db: int | None, server: PairedServer, run_ids: tuple[str, ...]
+    base: ExportRecord, only_db: int | None, server: PairedServer, counters: ServerCounters
 ) -> Iterator[JobTable]:
     with temporary_database(job_table.SCHEMA) as database:
         table = JobTable(database, base, only_db)
+        if counters.evictions_since(base.counters):
+            table.may_have_evicted_jobs = live.may_any_master_evict_jobs(server.masters)
+        run_ids = counters.run_ids
         if base.run_ids and run_ids and base.run_ids != run_ids:
             table.restart = restarts.describe_restart(server, run_ids)
         yield table

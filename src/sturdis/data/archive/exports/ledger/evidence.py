@@ -3,13 +3,12 @@
 Only plain read commands are used. Every function raises `RefusedError` if one is refused.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
 from sturdis.access.bullmq import events, history, reader
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord
-from sturdis.access.bullmq.lists import ListScanner
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.local import clock
@@ -27,7 +26,6 @@ from sturdis.data.archive.losses import (
     parse_restore_marker,
 )
 from sturdis.model.bullmq.events import event_sort_key
-from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.queues import Queue, count_unfinished
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import as_int
@@ -154,6 +152,9 @@ def detect_counter_reset(
 
 def _has_counter_decreased(table: JobTable, entry: QueueEntry, now: QueueCounters | None) -> bool:
     if now is None:
+        return True
+    # The counters of a young queue soon pass their old values.
+    if table.restart and table.restart.is_empty and entry.exported and entry.was_trimmed_after(0):
         return True
     # A generated ID is only reused if the counter decreased.
     if table.has_generated_job(entry, f"is_displaced AND {_UNFINISHED_JOB_SQL}"):
@@ -310,23 +311,12 @@ def _find_orphans(table: JobTable, entry: QueueEntry, link: RedisConnection, que
     """Find jobs that have a hash but are not in any state list or set."""
     table.update(entry, "presence = 'unplaced'", f"{_UNFINISHED_JOB_SQL} AND presence = 'present'")
     for _walk in range(_ORPHAN_SCAN_PASSES):
-        for ids in _scan_state_ids(link, queue, with_finished=entry.is_bull):
+        for ids in reader.scan_state_ids(link, queue, () if entry.is_bull else ("completed",)):
             for job in ids:
                 saved = job.rpartition(b"-")[0] if entry.gaps else job
                 condition = "id IN (?, ?) AND presence = 'unplaced'"
                 table.update(entry, "presence = 'present'", condition, job, saved)
     _apply_new_events(table, entry, link, queue)
-
-
-def _scan_state_ids(
-    link: RedisConnection, queue: Queue, *, with_finished: bool
-) -> Iterator[Iterable[bytes]]:
-    for state in reversed(STATES):  # follow the direction in which jobs move
-        key = queue.key(state.part.encode())
-        if state.count == "LLEN":
-            yield from ListScanner(link, queue.key(state.part))
-        elif with_finished or state.name != "completed":
-            yield from reader.scan_members(link, key)
 
 
 def _record_live_schedulers(

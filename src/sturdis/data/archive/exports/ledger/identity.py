@@ -45,10 +45,10 @@ class ServerRestart(NamedTuple):
 
 def is_new_job(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
     """Return whether a change belongs to a new job that reuses the ID of `owner`."""
+    if change.fields and owner.timestamp and (change.added or entry.was_trimmed_after(owner.step)):
+        return to_bytes(change.fields["timestamp"]) != owner.timestamp
     if not change.added:
         return False
-    if change.fields and owner.timestamp:
-        return to_bytes(change.fields["timestamp"]) != owner.timestamp
     if entry.is_bull:  # Bull also publishes promoted and retried jobs as added
         return any(gap.is_data_loss and gap.step > owner.step for gap in entry.gaps)
     last = owner.event

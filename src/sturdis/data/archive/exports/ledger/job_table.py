@@ -50,6 +50,9 @@ CREATE TABLE jobs (
 );
 CREATE INDEX ids ON jobs (queue, id);
 CREATE INDEX schedulers ON jobs (queue, scheduler) WHERE scheduler IS NOT NULL;
+CREATE TABLE checkpoints (
+    queue, serial, next_step, state, detail, event, step, place, rank, is_removed
+);
 CREATE TABLE children (db, parent, child, content, PRIMARY KEY (db, parent, child));
 CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 """
@@ -63,6 +66,8 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 - `place`: as in `JobChange`.
 - `rank`: orders the waiting jobs that were seen in their list. The others follow, by `step`.
 
+`checkpoints` holds a job's state before its first change after trimmed events, at `next_step`.
+
 `children` holds the status changes of individual children since their parent was last read in full.
 """
 
@@ -73,6 +78,8 @@ TERMINAL_STATES = (*FINISHED_STATES, ORPHANED, SUPERSEDED)
 """States in which a job is not expected to run."""
 
 STATE_COLUMNS = "state, detail, event, step, place, rank, is_displaced"
+
+_CHECKPOINT_COLUMNS = "state, detail, event, step, place, rank, is_removed"
 
 _SELECT_ID_OWNER_SQL = """
 SELECT serial, timestamp, event, step, is_exported, state FROM jobs
@@ -110,6 +117,8 @@ class JobTable:
         """The numeric IDs that a parent in any queue has waited for."""
         self.restart: identity.ServerRestart | None = None
         """Set before a replay if the server process has changed since the export."""
+        self.may_have_evicted_jobs = False
+        """Set before a replay if a job that has completed may have run without its data."""
         self.segments: set[str] = set()
         self.unobserved_since_ms = math.inf
         """When the journal first paused, or was continued by another backup process."""
@@ -363,6 +372,8 @@ class JobTable:
                         return
                 if owner.state == "completed" and owner.step and not (change.fields or entry.gaps):
                     entry.listed_twice.add(owner.serial)
+                if entry.was_trimmed_after(owner.step):
+                    self._save_checkpoint(owner.serial)
                 self._update_job_state(entry, owner.serial, change, owner.timestamp)
                 return
             # The ID was reused. Keep the previous owner's row, since that job may be lost.
@@ -371,6 +382,8 @@ class JobTable:
             if owner.state not in TERMINAL_STATES:
                 entry.reused_at[owner.serial] = change.added
             self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
+        elif entry.gaps and not (change.added or entry.is_bull or entry.was_trimmed_after(0)):
+            entry.unannounced[change.id] = self.step
 
         if self._may_be_restored(entry, change):
             self._insert(entry, change, is_early=is_early)
@@ -379,6 +392,20 @@ class JobTable:
             entry.passed += 1
         elif change.added or change.state not in TERMINAL_EVENTS:
             self._insert(entry, change, is_early=is_early)
+
+    def _save_checkpoint(self, serial: int) -> None:
+        row = f"SELECT queue, serial, ?, {_CHECKPOINT_COLUMNS} FROM jobs WHERE serial = ?"  # noqa: S608
+        self._execute(f"INSERT INTO checkpoints {row}", (self.step, serial))
+
+    def list_checkpoints(self, entry: QueueEntry) -> Iterable[tuple[int, int, int, int]]:
+        """Return each checkpoint's number, job, `step` and `next_step`, newest first."""
+        query = "SELECT rowid, serial, step, next_step FROM checkpoints WHERE queue = ?"
+        return self._execute(f"{query} ORDER BY rowid DESC", (entry.number,))
+
+    def return_to_checkpoint(self, entry: QueueEntry, serial: int, checkpoint: int) -> None:
+        """Undo the changes to a job since one of its checkpoints."""
+        saved = f"SELECT {_CHECKPOINT_COLUMNS} FROM checkpoints WHERE rowid = ?"  # noqa: S608
+        self.update(entry, f"({_CHECKPOINT_COLUMNS}) = ({saved})", "serial = ?", checkpoint, serial)
 
     def _is_end_of_older_job(self, entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
         """Return whether a change has the result of an active job that `owner` has overwritten."""
@@ -669,7 +696,9 @@ class JobTable:
         if step and state == "active":
             job = replace(job, lock=to_text(detail))
         held = entry.get_held_fields(job.fields.get("deid", ""), job.id, serial)
-        if held and job.state not in FINISHED_STATES:
+        if serial in entry.releasers:
+            job = replace(job, deduplication=job.deduplication[:2])
+        elif held and job.state not in FINISHED_STATES:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
         job = self._apply_dedup_expiry(entry, parents.apply_child_updates(self, entry, job))
         return rules.apply_completions(job, parents.iter_child_results(self, entry, job))

@@ -57,6 +57,10 @@ class QueueEntry:
     unscheduled: set[str] = field(default_factory=set)
     held: dict[str, HeldJob] = field(default_factory=dict)
     """The last job that was held back under each deduplication ID."""
+    unannounced: dict[str, int] = field(default_factory=dict)
+    """The step at which each job appeared whose `added` event was deleted with the stream."""
+    releasers: set[int] = field(default_factory=set)
+    """The serial numbers of jobs that released their held job during a gap."""
     has_evictions: bool = False
     """Whether the server has evicted any keys since the export."""
     evicted_after: str | None = None
@@ -112,6 +116,13 @@ class QueueEntry:
     def was_reset(self) -> bool:
         """Whether the queue was deleted since the export."""
         return any(gap.kind == "reset" for gap in self.gaps)
+
+    def was_trimmed_after(self, step: int) -> bool:
+        """Return whether events were trimmed before they were read, at some time after a step."""
+        for gap in reversed(self.gaps):
+            if gap.kind == "trimmed":
+                return gap.step > step
+        return False
 
     def get_held_fields(self, name: str, owner_id: str, serial: int) -> list[str]:
         """Return the fields of the job that was held behind a job with this deduplication ID."""

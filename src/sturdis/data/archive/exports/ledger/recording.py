@@ -25,6 +25,7 @@ from sturdis.data.archive.exports.ledger import (
     classify,
     evidence,
     held_jobs,
+    mistaken_identity,
     partial,
     restarts,
     schedulers,
@@ -130,6 +131,7 @@ def record_deletions(
     """
     # Collect the evidence that is not available from events.
     evictions = later.counters.evictions_since(table.base.counters) or 0
+    has_flush = bool(later.counters.flushes_since(table.base.counters))
     for name, entry in table.changed_entries.items():
         entry.has_evictions = evictions > 0
         with server.select(name) as (link, queue):
@@ -137,8 +139,10 @@ def record_deletions(
             if evictions and name not in later.queues:
                 evidence.mark_live_jobs(table, entry, link, queue)
             held_jobs.fill_released_jobs(table, entry)
+            held_jobs.find_unseen_releases(table, entry, link, queue)
             evidence.load_restore_markers(table, entry, link, queue)
         now = later.queues.get(name)
+        mistaken_identity.undo_events_of_other_jobs(table, entry, now, has_flush=has_flush)
         evidence.mark_overwritten_jobs(table, entry, now)
         evidence.detect_counter_reset(
             table, entry, now.progress if now else None, is_followed=name in followed
@@ -308,9 +312,7 @@ def _mark_evicted_jobs(table: JobTable, server: PairedServer, evictions: int) ->
             unexplained -= partial.count_missing(table, entry)
             unexplained -= partial.mark_childless_parents(table, entry, link, queue)
     # Jobs that left no hash are suspect only if the known missing jobs do not cover all evictions.
-    may_evict_jobs = unexplained > 0 and any(
-        map(live.may_evict_jobs, live.read_master_info(server.masters, "memory"))
-    )
+    may_evict_jobs = unexplained > 0 and live.may_any_master_evict_jobs(server.masters)
     changes = "state = 'waiting', presence = 'traceless'"
     for name, entry in table.changed_entries.items():
         for serial in traceless[name] if may_evict_jobs else ():
