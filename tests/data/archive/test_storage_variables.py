@@ -101,6 +101,15 @@ def test_prefixed_google_credentials_win_over_the_clients_other_variables(tmp_pa
     assert objects == [("own", 1)]
 
 
+@pytest.mark.parametrize("name", ["GOOGLE_BASE_URL", "GOOGLE_BEARER_TOKEN"])
+def test_refuses_an_application_variable_that_overrides_prefixed_google_credentials(tmp_path, name):
+    key = write_google_key(tmp_path / "key", NOWHERE)
+    os.environ.update({"STURDIS_GOOGLE_APPLICATION_CREDENTIALS": key, name: NOWHERE})
+    with pytest.raises(ArchiveError) as exc_info:
+        open_store("gs://jobs/shop")
+    assert f"env -u {name}" in exc_info.value.do
+
+
 def test_error_names_an_unrelated_variable_that_google_client_reads(tmp_path):
     os.environ["GOOGLE_APPLICATION_CREDENTIALS"] = write_google_key(tmp_path / "key", NOWHERE)
     os.environ["SERVICE_ACCOUNT"] = "shop@example.iam.gserviceaccount.com"

@@ -104,8 +104,8 @@ INTERNAL_VARIABLES = frozenset({
     # Set by Sturdis for its own processes and pods.
     "STURDIS_NOHUP", "STURDIS_PASSWORD", "STURDIS_POD_NAMESPACE", "STURDIS_SHIM",
     "STURDIS_SHIM_FOLDER", "_STURDIS_COMPLETE",
-    # Read by the Google storage client. Sturdis only keeps it from replacing prefixed credentials.
-    "GOOGLE_SERVICE_ACCOUNT_PATH",
+    # Read by the Google storage client. Sturdis only keeps them from replacing prefixed credentials.
+    "GOOGLE_SERVICE_ACCOUNT_PATH", "GOOGLE_BASE_URL", "GOOGLE_BEARER_TOKEN",
     # Set by Kubernetes, the shell or Git.
     "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT", "HOME", "PATH", "VIRTUAL_ENV",
     "GIT_COMMON_DIR", "GIT_DIR", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_WORK_TREE",

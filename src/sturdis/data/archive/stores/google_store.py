@@ -41,6 +41,9 @@ _SETTINGS = {
 _KEY_FILE_ALIASES = ("GOOGLE_SERVICE_ACCOUNT_PATH", "SERVICE_ACCOUNT")
 """Other names under which obstore reads GOOGLE_SERVICE_ACCOUNT from the environment."""
 
+_OVERRIDING_ENV_VARS = ("GOOGLE_BASE_URL", "GOOGLE_BEARER_TOKEN")
+"""obstore prefers these to the endpoint and the account of a key."""
+
 _GCLOUD_LOGIN_FILE = "~/.config/gcloud/application_default_credentials.json"
 
 _UNSUPPORTED_CREDENTIALS = {
@@ -84,6 +87,13 @@ def _build_config(variables: Mapping[str, str]) -> "GCSConfig":
             raise SettingsError(
                 "the application's service account would be used instead of the one for Sturdis",
                 f"pass the service account for Sturdis in {name} instead",
+            )
+    has_own_account = any(OWN_PREFIX + name in os.environ for name in _SETTINGS)
+    for name in _OVERRIDING_ENV_VARS:
+        if has_own_account and name in os.environ:
+            raise SettingsError(
+                f"the application's {name} would override the service account for Sturdis",
+                f"unset it for Sturdis, for example by starting the command with `env -u {name}`",
             )
     config = {key: variables[name] for name, key in _SETTINGS.items() if name in variables}
     has_own_file = f"{OWN_PREFIX}GOOGLE_APPLICATION_CREDENTIALS" in os.environ
