@@ -112,6 +112,9 @@ def test_production_resumes_its_backup_after_a_copy_took_it_during_a_freeze(crea
     production.wait_for_backup(store)
     production.instance.wait_for_checks(3)
     assert production.list_jobs() == jobs
+    status = json.loads(production.instance.run_inside("sturdis archive status --json").stdout)
+    assert status["problems"]
+    assert all("may be the copy's jobs" in problem for problem in status["problems"])
     production.crash_redis()
     wait_for_jobs(production, jobs)
 

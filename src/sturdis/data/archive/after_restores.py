@@ -1,6 +1,7 @@
 """Add restore history, stuck jobs and outdated jobs to a backup's status."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -9,9 +10,11 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.data.archive import blocked, restores
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import BackupStatus, StatusPurpose
+from sturdis.data.archive.interface import BackupStatus, OpenLoss, StatusPurpose
 from sturdis.data.archive.outdated import checking, reports, summaries
+from sturdis.data.archive.ownership.records import DeploymentRecords
 from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError
 from sturdis.text import units
 
 COMPARISON_WAIT_MS = 20_000
@@ -19,12 +22,21 @@ COMPARISON_WAIT_MS = 20_000
 
 POLL_SECONDS = 0.5
 
+RESUMPTION_MS = 300_000
+"""How long after taking its backup back a deployment may notice that the copy's jobs are gone."""
+
+COPY_CAVEAT = (
+    "A copy of this deployment was using the backup then, so these may be the copy's jobs, or jobs "
+    "that were never lost. Restoring them would run them twice, so check first"
+)
+
 
 def add_restore_history(
     status: BackupStatus, store: Store, server: ConnectedServer | None, use: StatusPurpose = "check"
 ) -> BackupStatus:
     """Add restore records to a status, rechecking stuck jobs if `server` is given."""
     status = replace(status, auto_restores=restores.list_auto_restores(store))
+    status = replace(status, losses=_flag_losses_of_copy(status.losses, store))
     outdated = [*summarize_restarts(store, server, status.advice, use)]
     notes = (note for summary in outdated for note in summary.iter_notes())
     status = replace(status, outdated=outdated, notes=[*status.notes, *notes])
@@ -39,6 +51,23 @@ def add_restore_history(
         note = f"a restore left {jobs} stuck. To check whether that is fixed, pass the server"
         return replace(status, notes=[*status.notes, note])
     return status
+
+
+def _flag_losses_of_copy(losses: Sequence[OpenLoss], store: Store) -> Sequence[OpenLoss]:
+    """Add a caveat to the losses that a change between two deployments can explain."""
+    owner = None
+    with suppress(ArchiveError):  # the losses must be reported even without the record
+        owner = DeploymentRecords(store).read_owner() if losses else None
+    if owner is None or not owner.reclaimed_ms:
+        return losses
+    return [
+        replace(loss, description=f"{loss.description}. {COPY_CAVEAT}")
+        if owner.copy_since_ms
+        <= (loss.noticed_ms or loss.time_ms)
+        <= owner.reclaimed_ms + RESUMPTION_MS
+        else loss
+        for loss in losses
+    ]
 
 
 def summarize_restarts(

@@ -11,7 +11,9 @@ from tests.support.backup_sites import (
     build_add_script,
     build_finish_script,
 )
+from tests.support.journals import JournalBackup
 from tests.support.running import sturdis
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -35,7 +37,14 @@ def count_delayed_jobs(backup_env):
     return backup_env.server.call("ZCARD", "bull:mails:delayed")
 
 
-def delete_events_before_next_job(server):
+def lose_data(backup_env, cause):
+    if cause == "flush":
+        backup_env.server.call("FLUSHALL")
+    else:
+        backup_env.restart()
+
+
+def trim_events(server):
     """Trim the events as in a busy queue, where a backlog outlives its `added` events."""
     server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)
 
@@ -49,7 +58,7 @@ def test_events_of_a_new_job_do_not_change_the_lost_job_that_had_its_id(backup_e
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
         backup_env.app(build_add_script("mails", new_jobs, options))
-        delete_events_before_next_job(backup_env.server)
+        trim_events(backup_env.server)
         backup_env.app(build_finish_script("mails", rng.randint(1, new_jobs)))
     assert backup_env.losses() == [({"mails": 12}, False)]
     restore(backup_env)
@@ -60,12 +69,9 @@ def test_events_of_a_new_job_do_not_change_the_lost_job_that_had_its_id(backup_e
 def test_loss_is_found_after_the_counters_have_passed_their_old_values(backup_env, cause):
     backup_env.app(build_add_script("mails", 3, "{ delay: 36e5 }"))
     with backup_env.backed_up():
-        if cause == "flush":
-            backup_env.server.call("FLUSHALL")
-        else:
-            backup_env.restart()
+        lose_data(backup_env, cause)
         backup_env.app(build_add_script("mails", 9, "{ removeOnComplete: true }"))
-        delete_events_before_next_job(backup_env.server)
+        trim_events(backup_env.server)
         backup_env.app(build_finish_script("mails", 9))
     is_uncertain = cause == "flush"  # it may have been another database
     assert backup_env.losses() == [({"mails": 3}, is_uncertain)]
@@ -78,7 +84,7 @@ def test_events_of_a_new_job_do_not_change_a_job_that_was_rolled_back(backup_env
     with backup_env.backed_up():
         backup_env.restart(snapshot)
         backup_env.app(build_add_script("mails", 3, "{}"))
-        delete_events_before_next_job(backup_env.server)
+        trim_events(backup_env.server)
         backup_env.app(build_finish_script("mails", 2))
     assert backup_env.losses() == [({"mails": 3}, False)]
     restore(backup_env)
@@ -95,7 +101,7 @@ def test_new_jobs_that_were_added_while_the_backup_was_down_hide_no_loss(backup_
         pass
     backup_env.server.call("FLUSHALL")
     backup_env.app(build_add_script("mails", 4, "{}"), package)
-    delete_events_before_next_job(backup_env.server)
+    trim_events(backup_env.server)
     backup_env.app(build_finish_script("mails", 1), package)
     with backup_env.backed_up():
         backup_env.app(build_finish_script("mails", 2), package)
@@ -106,13 +112,71 @@ def test_job_that_completes_after_trimmed_events_is_not_lost(backup_env):
     backup_env.app(build_add_script("mails", 3, "{ removeOnComplete: true }"))
     with backup_env.backed_up():
         backup_env.app(build_add_script("mails", 1, "{ delay: 36e5 }"))
-        delete_events_before_next_job(backup_env.server)
+        trim_events(backup_env.server)
         backup_env.app(build_finish_script("mails", 3))
     assert backup_env.losses() == []
 
 
-@pytest.mark.parametrize("fate", ["waiting", "kept", "removed", "still held"])
-def test_held_job_is_restored_only_if_it_was_not_released(backup_env, fate):
+def list_certain_losses(backup_env):
+    return [jobs for jobs, is_uncertain in backup_env.losses() if not is_uncertain]
+
+
+@pytest.mark.parametrize(
+    "commands", [[("SELECT", 5), ("FLUSHDB",)], [("DEL", "bull:mails:events")]], ids=str
+)
+def test_single_sign_of_a_deletion_does_not_bring_back_completed_jobs(backup_env, commands):
+    backup_env.app(build_add_script("mails", 30) + build_finish_script("mails", 30))
+    backup_env.app(build_add_script("mails", 12, "{ delay: 36e5, removeOnComplete: true }"))
+    with backup_env.backed_up():
+        backup_env.server.call_all(commands)
+        backup_env.app("await queue('mails').pause(); await queue('mails').resume();")
+        trim_events(backup_env.server)
+        backup_env.app("await queue('mails').promoteJobs();" + build_finish_script("mails", 12))
+    assert list_certain_losses(backup_env) == []
+    restore(backup_env)
+    assert backup_env.unfinished("mails") == 0
+
+
+def test_jobs_that_survive_a_rollback_and_then_complete_are_not_restored(backup_env):
+    backup_env.app(build_add_script("mails", 3))
+    snapshot = backup_env.save()
+    backup_env.app(build_add_script("mails", 20, "{ delay: 36e5 }"))
+    with backup_env.backed_up():
+        backup_env.restart(snapshot)
+        backup_env.app("await queue('mails').pause(); await queue('mails').resume();")
+        trim_events(backup_env.server)
+        backup_env.app(build_finish_script("mails", 3))
+    restore(backup_env)
+    assert backup_env.unfinished("mails") == count_delayed_jobs(backup_env) == 20
+
+
+@pytest.mark.parametrize("cause", ["flush", "restart"])
+def test_jobs_that_completed_between_two_gaps_are_not_restored(backup_env, cause):
+    server = backup_env.server
+    backup_env.app(build_add_script("mails", 2, "{ delay: 36e5 }") + build_add_script("mails", 5))
+    journaled = JournalBackup(server.port, backup_env.address)
+    with journaled.running(is_restoring=lambda: True):  # which postpones the export after a gap
+        overflow = [("XADD", "bull:mails:events", "MAXLEN", 1, "*", "event", "drained")] * 3
+        server.call_all([("MULTI",), *overflow, ("EXEC",)])
+        wait_until(lambda: any(block.gap for block in journaled.blocks()), "the gap is stored")
+        backup_env.app(build_finish_script("mails", 5))
+        wait_until(
+            lambda: sum(change.state == "completed" for change in journaled.changes()) == 5,
+            "the results are stored",
+        )
+    lose_data(backup_env, cause)
+    backup_env.app(build_add_script("mails", 1, "{ delay: 36e5 }"))
+    trim_events(backup_env.server)
+    backup_env.export()
+    restore(backup_env)
+    assert backup_env.unfinished("mails") == count_delayed_jobs(backup_env) == 3
+
+
+@pytest.mark.parametrize(
+    ("fate", "is_trimmed"),
+    [(fate, False) for fate in ("waiting", "kept", "removed", "still held")] + [("removed", True)],
+)
+def test_held_job_is_restored_only_if_it_was_not_released(backup_env, fate, is_trimmed):
     server = backup_env.server
     options = HOLDING_OPTIONS
     if fate == "removed":
@@ -131,6 +195,8 @@ def test_held_job_is_restored_only_if_it_was_not_released(backup_env, fate):
         lost_keys = ("1", "1:lock", "2", "active", "completed", "events", "de:sync", "dn:sync")
         server.call("DEL", *(f"bull:mails:{key}" for key in lost_keys))
         backup_env.app(build_add_script("mails", 1, "{ delay: 36e5 }"))
+        if is_trimmed:
+            trim_events(server)
         if fate in ("kept", "removed"):
             backup_env.app(build_finish_script("mails", 1))
     if fate == "waiting":

@@ -427,7 +427,8 @@ class JobComparison:
     def _find_reserved_ids(self, number: int, destination: DestinationQueue) -> None:
         """Treat an ID that is reserved for another job, which is held back, as a conflict."""
         # With a custom ID, the held job would be a newer version of the same job.
-        is_missing = "queue = ? AND verdict = 'back' AND CAST(id AS INTEGER) > 0"
+        has_numeric_id = "CAST(id AS TEXT) NOT GLOB '*[^0-9]*'"
+        is_missing = f"queue = ? AND verdict = 'back' AND {has_numeric_id}"
         if not any(self.select_rows("1", f"{is_missing} LIMIT 1", number)):
             return
         conflicts = [

@@ -205,7 +205,9 @@ class OwnerKeeper:
             self.has_reclaimed = True
             self._reclaimed_at = time.monotonic()
             self._records.add_copy(stored.deployment)
-            return DeploymentRecord(self._deployment)
+            return DeploymentRecord(
+                self._deployment, copy_since_ms=stored.succeeded_ms, reclaimed_ms=clock.now_ms()
+            )
         record = DeploymentRecord(self._deployment)
         has_labels = stored.deployment.seen_ms > 0  # older versions recorded none
         if has_labels and decision.may_be_named_copy(stored.deployment, self._deployment):

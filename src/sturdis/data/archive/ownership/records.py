@@ -55,6 +55,9 @@ class DeploymentRecord(Struct, frozen=True):
     """When the owner took the place of `predecessor`."""
     doubtful_run_ids: tuple[str, ...] = ()
     """The server, if it may be a copy that was seeded with the previous owner's data."""
+    copy_since_ms: int = 0
+    reclaimed_ms: int = 0
+    """The period in which a copy had this backup, until the owner took it back."""
     published_token: str = ""
     """The last token that was published on a server that hides its IDs."""
     format: int = formats.FIRST_VERSION

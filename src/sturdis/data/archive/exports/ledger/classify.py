@@ -286,7 +286,7 @@ def _diagnose_unfinished_job(
     is_older = any(gap.step > row.step for gap in entry.gaps)
     if cause == "silent" and is_older and _compare_to_cutoff(row, job, entry) == "unknown":
         return "unseen", False
-    if row.presence == "traceless":
+    if row.presence == "traceless" or row.serial in entry.doubted:
         return "traceless", may_have_run
     # The job was already treated as lost and restored.
     if row.mark and cause == "unseen":

@@ -153,8 +153,8 @@ def detect_counter_reset(
 def _has_counter_decreased(table: JobTable, entry: QueueEntry, now: QueueCounters | None) -> bool:
     if now is None:
         return True
-    # The counters of a young queue soon pass their old values.
-    if table.restart and table.restart.is_empty and entry.exported and entry.was_trimmed_after(0):
+    # It must have, even if it has passed its old value again during the gap.
+    if table.restart and table.restart.is_empty and entry.exported and entry.was_trimmed:
         return True
     # A generated ID is only reused if the counter decreased.
     if table.has_generated_job(entry, f"is_displaced AND {_UNFINISHED_JOB_SQL}"):

@@ -55,7 +55,7 @@ def fill_released_jobs(table: JobTable, entry: QueueEntry) -> None:
 
 
 def find_unseen_releases(
-    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue, *, may_reuse_ids: bool
 ) -> None:
     """Record the lost jobs whose held job exists or has run, so that it is not added again."""
     if not entry.gaps:
@@ -67,11 +67,13 @@ def find_unseen_releases(
         held_id = export_format.get_held_fields(owner).get("jid")
         if owner and held_id:
             holders.append((serial, step, owner, held_id))
+    # Otherwise, events without an `added` event may belong to a new job with the held job's ID.
+    trusts_ids = not (may_reuse_ids and entry.was_trimmed)
     reads = [("HMGET", queue.key(held_id), "deid", "timestamp") for *_, held_id in holders]
     for (serial, step, owner, held_id), reply in zip(
         holders, execute_pipeline(conn, reads), strict=True
     ):
-        has_appeared = entry.unannounced.get(held_id, 0) > step
+        has_appeared = trusts_ids and entry.added_in_gaps.get(held_id, 0) > step
         if _is_released_job(owner, reply) or (
             has_appeared and not _is_lost_unread(table, entry, held_id)
         ):

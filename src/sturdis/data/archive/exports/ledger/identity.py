@@ -30,6 +30,19 @@ class IdOwner(NamedTuple):
     state: str
 
 
+class StateBeforeGap(NamedTuple):
+    """Locates a job's last state before a gap in which a new job may have taken its ID."""
+
+    row: int
+    serial: int
+    step: int
+    next_step: int
+
+    def spans(self, step: int) -> bool:
+        """Return whether a step lies between this state and the job's next change."""
+        return self.step < step < self.next_step
+
+
 class ServerRestart(NamedTuple):
     """Details of a server restart or failover since the last export."""
 
@@ -45,7 +58,8 @@ class ServerRestart(NamedTuple):
 
 def is_new_job(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
     """Return whether a change belongs to a new job that reuses the ID of `owner`."""
-    if change.fields and owner.timestamp and (change.added or entry.was_trimmed_after(owner.step)):
+    may_lack_add = entry.was_trimmed_after(owner.step) and change.may_have_generated_id
+    if change.fields and owner.timestamp and (change.added or may_lack_add):
         return to_bytes(change.fields["timestamp"]) != owner.timestamp
     if not change.added:
         return False

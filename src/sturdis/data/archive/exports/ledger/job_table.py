@@ -28,7 +28,7 @@ from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.exports.journal.segments import ChildStatus, JournalBlock, JournalSegment
 from sturdis.data.archive.exports.ledger import identity, parents, unread
-from sturdis.data.archive.exports.ledger.identity import IdOwner
+from sturdis.data.archive.exports.ledger.identity import IdOwner, StateBeforeGap
 from sturdis.data.archive.exports.ledger.queue_entry import HeldJob, QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap
 from sturdis.data.archive.exports.records import ExportRecord
@@ -50,7 +50,7 @@ CREATE TABLE jobs (
 );
 CREATE INDEX ids ON jobs (queue, id);
 CREATE INDEX schedulers ON jobs (queue, scheduler) WHERE scheduler IS NOT NULL;
-CREATE TABLE checkpoints (
+CREATE TABLE before_gaps (
     queue, serial, next_step, state, detail, event, step, place, rank, is_removed
 );
 CREATE TABLE children (db, parent, child, content, PRIMARY KEY (db, parent, child));
@@ -66,7 +66,7 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 - `place`: as in `JobChange`.
 - `rank`: orders the waiting jobs that were seen in their list. The others follow, by `step`.
 
-`checkpoints` holds a job's state before its first change after trimmed events, at `next_step`.
+`before_gaps` holds a job's state before its first change after trimmed events, at `next_step`.
 
 `children` holds the status changes of individual children since their parent was last read in full.
 """
@@ -79,7 +79,7 @@ TERMINAL_STATES = (*FINISHED_STATES, ORPHANED, SUPERSEDED)
 
 STATE_COLUMNS = "state, detail, event, step, place, rank, is_displaced"
 
-_CHECKPOINT_COLUMNS = "state, detail, event, step, place, rank, is_removed"
+_SAVED_COLUMNS = "state, detail, event, step, place, rank, is_removed"
 
 _SELECT_ID_OWNER_SQL = """
 SELECT serial, timestamp, event, step, is_exported, state FROM jobs
@@ -373,7 +373,7 @@ class JobTable:
                 if owner.state == "completed" and owner.step and not (change.fields or entry.gaps):
                     entry.listed_twice.add(owner.serial)
                 if entry.was_trimmed_after(owner.step):
-                    self._save_checkpoint(owner.serial)
+                    self._save_state_before_gap(owner.serial)
                 self._update_job_state(entry, owner.serial, change, owner.timestamp)
                 return
             # The ID was reused. Keep the previous owner's row, since that job may be lost.
@@ -382,8 +382,8 @@ class JobTable:
             if owner.state not in TERMINAL_STATES:
                 entry.reused_at[owner.serial] = change.added
             self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
-        elif entry.gaps and not (change.added or entry.is_bull or entry.was_trimmed_after(0)):
-            entry.unannounced[change.id] = self.step
+        elif entry.gaps and not (change.added or entry.is_bull):
+            entry.added_in_gaps[change.id] = self.step
 
         if self._may_be_restored(entry, change):
             self._insert(entry, change, is_early=is_early)
@@ -393,19 +393,20 @@ class JobTable:
         elif change.added or change.state not in TERMINAL_EVENTS:
             self._insert(entry, change, is_early=is_early)
 
-    def _save_checkpoint(self, serial: int) -> None:
-        row = f"SELECT queue, serial, ?, {_CHECKPOINT_COLUMNS} FROM jobs WHERE serial = ?"  # noqa: S608
-        self._execute(f"INSERT INTO checkpoints {row}", (self.step, serial))
+    def _save_state_before_gap(self, serial: int) -> None:
+        row = f"SELECT queue, serial, ?, {_SAVED_COLUMNS} FROM jobs WHERE serial = ?"  # noqa: S608
+        self._execute(f"INSERT INTO before_gaps {row}", (self.step, serial))
 
-    def list_checkpoints(self, entry: QueueEntry) -> Iterable[tuple[int, int, int, int]]:
-        """Return each checkpoint's number, job, `step` and `next_step`, newest first."""
-        query = "SELECT rowid, serial, step, next_step FROM checkpoints WHERE queue = ?"
-        return self._execute(f"{query} ORDER BY rowid DESC", (entry.number,))
+    def list_states_before_gaps(self, entry: QueueEntry) -> Iterator[StateBeforeGap]:
+        """Yield the saved states of a queue's jobs, newest first."""
+        query = "SELECT rowid, serial, step, next_step FROM before_gaps WHERE queue = ?"
+        rows = self._execute(f"{query} ORDER BY rowid DESC", (entry.number,))
+        return map(StateBeforeGap._make, rows)
 
-    def return_to_checkpoint(self, entry: QueueEntry, serial: int, checkpoint: int) -> None:
-        """Undo the changes to a job since one of its checkpoints."""
-        saved = f"SELECT {_CHECKPOINT_COLUMNS} FROM checkpoints WHERE rowid = ?"  # noqa: S608
-        self.update(entry, f"({_CHECKPOINT_COLUMNS}) = ({saved})", "serial = ?", checkpoint, serial)
+    def return_to_state(self, entry: QueueEntry, saved: StateBeforeGap) -> None:
+        """Undo the changes to a job since a saved state."""
+        row = f"SELECT {_SAVED_COLUMNS} FROM before_gaps WHERE rowid = ?"  # noqa: S608
+        self.update(entry, f"({_SAVED_COLUMNS}) = ({row})", "serial = ?", saved.row, saved.serial)
 
     def _is_end_of_older_job(self, entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
         """Return whether a change has the result of an active job that `owner` has overwritten."""

@@ -1,56 +1,86 @@
 """Undoes events that were applied to a lost job, but belong to a new job with its ID.
 
 If the new job's `added` event was trimmed, only the later state of the server tells the two apart.
+If that leaves a doubt, the job is a possible loss, which is only restored on request.
 """
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from sturdis.data.archive.exports import retention
 from sturdis.data.archive.exports.ledger import evidence, identity
 from sturdis.data.archive.exports.ledger.job_table import JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.records import ExportQueueState
+from sturdis.data.archive.exports.records import ExportQueueState, QueueCounters
 
-_HAS_UNANNOUNCED_SUCCESSOR_SQL = f"""
+_IS_MISSING_SQL = "serial = ? AND presence = '' AND mark = ''"
+
+_HAS_UNSEEN_SUCCESSOR_SQL = f"""
 is_displaced NOT IN (0, {identity.ID_REUSE_ASSUMED}) AND NOT EXISTS (
     SELECT 1 FROM jobs AS later
     WHERE later.queue = jobs.queue AND later.id = jobs.id AND later.serial > jobs.serial
 )
 """  # noqa: S608
+"""The server has another job with this ID, and no event has added it."""
 
 
-def undo_events_of_other_jobs(
-    table: JobTable, entry: QueueEntry, now: ExportQueueState | None, *, has_flush: bool
-) -> None:
-    """Return each such job to its state before the gap in which it was lost.
+class ResetSigns(NamedTuple):
+    """The signs that a queue's IDs have started over. Each one can also have a harmless cause."""
 
-    `has_flush` is whether the server has flushed any database since the export.
-    """
-    if not entry.was_trimmed_after(0):
-        return
-    condition = "serial = ? AND presence = '' AND mark = ''"
-    if not _was_emptied(table, entry, now, has_flush=has_flush):
-        condition += f" AND {_HAS_UNANNOUNCED_SUCCESSOR_SQL}"
-    deletions = [gap.step for gap in entry.gaps if gap.is_data_loss]
-    # The earliest state of a job comes last, so that it is the one that remains.
-    for checkpoint, serial, step_before, step_after in table.list_checkpoints(entry):
-        # If no deletion was seen, any gap can hide it.
-        is_across_deletion = any(step_before < step < step_after for step in deletions)
-        if (is_across_deletion or not deletions) and table.has_generated_job(
-            entry, condition, serial
-        ):
-            table.return_to_checkpoint(entry, serial, checkpoint)
+    has_counter_fallen: bool
+    has_lost_events: bool
+    has_flush: bool
+    """Whether any database was flushed."""
 
 
-def _was_emptied(
-    table: JobTable, entry: QueueEntry, now: ExportQueueState | None, *, has_flush: bool
-) -> bool:
-    """Return whether the queue was deleted with all of its jobs."""
-    if entry.has_evictions or evidence.has_surviving_job(table, entry):
-        return False
-    if any(gap.is_data_loss for gap in entry.gaps):
-        return entry.was_reset
-    # The counters of a young queue soon pass their old values.
-    if has_flush or (table.restart and table.restart.is_empty):
-        return True
-    return bool(
-        entry.exported and now and retention.was_deleted(entry.exported.progress, now.progress)
+def collect_reset_signs(
+    entry: QueueEntry, now: ExportQueueState | None, *, has_flush: bool
+) -> ResetSigns:
+    """Compare a queue's counters with those of the export."""
+    before = entry.exported.progress if entry.exported else QueueCounters()
+    after = now.progress if now else QueueCounters()
+    has_fewer_events = retention.was_deleted(replace(before, last_id=0), after)
+    return ResetSigns(
+        has_counter_fallen=after.last_id < before.last_id,
+        has_lost_events=has_fewer_events or entry.was_reset,
+        has_flush=has_flush,
     )
+
+
+def undo_events_of_other_jobs(table: JobTable, entry: QueueEntry, signs: ResetSigns) -> None:
+    """Return each such job to its state before the gap in which it was lost."""
+    if not entry.was_trimmed:
+        return
+    is_empty_restart = bool(table.restart and table.restart.is_empty)
+    has_no_survivor = not (entry.has_evictions or evidence.has_surviving_job(table, entry))
+    may_be_emptied = has_no_survivor and (is_empty_restart or any(signs))
+    # A rollback has the same signs, and the jobs that survived it may all have run.
+    is_emptied = may_be_emptied and (is_empty_restart if table.restart else sum(signs) > 1)
+    loss_steps = _find_loss_steps(table, entry)
+    trimmed_steps = [gap.step for gap in entry.gaps if gap.kind == "trimmed"]
+
+    # The earliest state of a job comes last, so that it is the one that remains.
+    for saved in table.list_states_before_gaps(entry):
+        if loss_steps and not any(map(saved.spans, loss_steps)):
+            continue
+        condition = f"{_IS_MISSING_SQL} AND {_HAS_UNSEEN_SUCCESSOR_SQL}"
+        has_successor = table.has_generated_job(entry, condition, saved.serial)
+        is_missing = has_successor or table.has_generated_job(entry, _IS_MISSING_SQL, saved.serial)
+        if not (has_successor or (may_be_emptied and is_missing)):
+            continue
+        table.return_to_state(entry, saved)
+        # Without a known step, the loss may be in a gap that follows the job's own events.
+        is_after_loss = bool(loss_steps) or all(map(saved.spans, trimmed_steps))
+        if is_after_loss and (has_successor or is_emptied):
+            entry.doubted.discard(saved.serial)
+        else:
+            entry.doubted.add(saved.serial)
+
+
+def _find_loss_steps(table: JobTable, entry: QueueEntry) -> list[int]:
+    """Return the steps of the deletions and the restart, as far as they are known."""
+    steps = [gap.step for gap in entry.gaps if gap.is_data_loss]
+    if table.restart and table.restart.earliest_ms:
+        steps.append(table.restart.find_step(entry))
+    return [step for step in steps if step]

@@ -57,8 +57,8 @@ class QueueEntry:
     unscheduled: set[str] = field(default_factory=set)
     held: dict[str, HeldJob] = field(default_factory=dict)
     """The last job that was held back under each deduplication ID."""
-    unannounced: dict[str, int] = field(default_factory=dict)
-    """The step at which each job appeared whose `added` event was deleted with the stream."""
+    added_in_gaps: dict[str, int] = field(default_factory=dict)
+    """The step at which each job was first seen, if its `added` event was missed."""
     releasers: set[int] = field(default_factory=set)
     """The serial numbers of jobs that released their held job during a gap."""
     has_evictions: bool = False
@@ -93,6 +93,8 @@ class QueueEntry:
     """The jobs that new jobs overwrote. Like the two fields above, it holds serial numbers."""
     overwritten_after_read: list[str] = field(default_factory=list)
     """The IDs of the overwritten jobs that the later export still contains."""
+    doubted: set[int] = field(default_factory=set)
+    """The serial numbers of jobs whose last events may be another's. See `mistaken_identity`."""
     inheritors: set[int] = field(default_factory=set)
     """The serial numbers of new jobs whose ID also belongs to a finished job. See `stranded`."""
     unchecked: set[int] = field(default_factory=set)
@@ -116,6 +118,11 @@ class QueueEntry:
     def was_reset(self) -> bool:
         """Whether the queue was deleted since the export."""
         return any(gap.kind == "reset" for gap in self.gaps)
+
+    @property
+    def was_trimmed(self) -> bool:
+        """Whether any events were trimmed before they were read."""
+        return self.was_trimmed_after(0)
 
     def was_trimmed_after(self, step: int) -> bool:
         """Return whether events were trimmed before they were read, at some time after a step."""

@@ -134,15 +134,17 @@ def record_deletions(
     has_flush = bool(later.counters.flushes_since(table.base.counters))
     for name, entry in table.changed_entries.items():
         entry.has_evictions = evictions > 0
+        now = later.queues.get(name)
+        signs = mistaken_identity.collect_reset_signs(entry, now, has_flush=has_flush)
+        may_reuse_ids = bool(table.restart or signs.has_counter_fallen or signs.has_flush)
         with server.select(name) as (link, queue):
             # An export does not find a queue whose `id` and `meta` were evicted.
             if evictions and name not in later.queues:
                 evidence.mark_live_jobs(table, entry, link, queue)
             held_jobs.fill_released_jobs(table, entry)
-            held_jobs.find_unseen_releases(table, entry, link, queue)
+            held_jobs.find_unseen_releases(table, entry, link, queue, may_reuse_ids=may_reuse_ids)
             evidence.load_restore_markers(table, entry, link, queue)
-        now = later.queues.get(name)
-        mistaken_identity.undo_events_of_other_jobs(table, entry, now, has_flush=has_flush)
+        mistaken_identity.undo_events_of_other_jobs(table, entry, signs)
         evidence.mark_overwritten_jobs(table, entry, now)
         evidence.detect_counter_reset(
             table, entry, now.progress if now else None, is_followed=name in followed
