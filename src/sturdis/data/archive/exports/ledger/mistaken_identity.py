@@ -57,12 +57,15 @@ def undo_events_of_other_jobs(table: JobTable, entry: QueueEntry, signs: ResetSi
     may_be_emptied = has_no_survivor and (is_empty_restart or any(signs))
     # A rollback has the same signs, and the jobs that survived it may all have run.
     is_emptied = may_be_emptied and (is_empty_restart if table.restart else sum(signs) > 1)
-    loss_steps = _find_loss_steps(table, entry)
-    trimmed_steps = [gap.step for gap in entry.gaps if gap.kind == "trimmed"]
+    deletion_steps = [gap.step for gap in entry.gaps if gap.is_data_loss]
+    earliest_ms = table.restart.earliest_ms if table.restart else 0
+    possible_steps = deletion_steps or [
+        gap.step for gap in entry.gaps if gap.time_ms >= earliest_ms
+    ]
 
     # The earliest state of a job comes last, so that it is the one that remains.
     for saved in table.list_states_before_gaps(entry):
-        if loss_steps and not any(map(saved.spans, loss_steps)):
+        if not any(map(saved.spans, possible_steps)):
             continue
         condition = f"{_IS_MISSING_SQL} AND {_HAS_UNSEEN_SUCCESSOR_SQL}"
         has_successor = table.has_generated_job(entry, condition, saved.serial)
@@ -70,17 +73,9 @@ def undo_events_of_other_jobs(table: JobTable, entry: QueueEntry, signs: ResetSi
         if not (has_successor or (may_be_emptied and is_missing)):
             continue
         table.return_to_state(entry, saved)
-        # Without a known step, the loss may be in a gap that follows the job's own events.
-        is_after_loss = bool(loss_steps) or all(map(saved.spans, trimmed_steps))
+        # A deletion that was not seen may be in a gap that follows the job's own events.
+        is_after_loss = bool(deletion_steps) or all(map(saved.spans, possible_steps))
         if is_after_loss and (has_successor or is_emptied):
             entry.doubted.discard(saved.serial)
         else:
             entry.doubted.add(saved.serial)
-
-
-def _find_loss_steps(table: JobTable, entry: QueueEntry) -> list[int]:
-    """Return the steps of the deletions and the restart, as far as they are known."""
-    steps = [gap.step for gap in entry.gaps if gap.is_data_loss]
-    if table.restart and table.restart.earliest_ms:
-        steps.append(table.restart.find_step(entry))
-    return [step for step in steps if step]
