@@ -104,6 +104,21 @@ def test_keeps_loss_open_when_the_overwriting_job_completes(backup_env):
 
 
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_job_that_was_restored_and_ran_before_its_loss_was_recorded_is_not_repeated(backup_env):
+    backup_env.app(OLD_JOBS.replace("36e5", "36e5, removeOnComplete: true"))
+    with backup_env.backed_up():
+        evict_counter(backup_env.server)
+        backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
+        restore(backup_env)
+        promote = "await (await queue('mails').getJob('1')).promote();"
+        backup_env.app(promote + build_finish_script("mails", 1))
+        backup_env.server.call("SET", "bull:mails:id", 1)  # so that the loss stays open
+        backup_env.plant("mails", 1)
+    restore(backup_env)
+    assert list_old_jobs(backup_env) == [*range(2, 13)]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
 @pytest.mark.parametrize("has_journal", [False, True])
 @pytest.mark.parametrize("has_lost_events", [False, True])
 @pytest.mark.parametrize("completed", [0, 1])

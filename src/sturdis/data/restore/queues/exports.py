@@ -523,7 +523,8 @@ class _Comparison:
             return rules.MissingJobFacts("ran")
         # If the ID was reused, its events belong to another job, and this job may exist as
         # `new_id`.
-        if queue_events.covers_restores and not queue_events.get_last_event(job.id).is_reused:
+        has_all_events = queue_events.covers_restores and not job.was_restored
+        if has_all_events and not queue_events.get_last_event(job.id).is_reused:
             return job_facts
         if self._options.again:
             return replace(job_facts, may_have_run=True)

@@ -65,6 +65,8 @@ class MissingJobGroup:
     """Maps each job's serial number to the reason it may not need restoring."""
     untraced: set[int] = field(default_factory=set)
     """The serial numbers of jobs to flag with `JobLine.is_untraced`."""
+    maybe_done: set[int] = field(default_factory=set)
+    """The serial numbers of jobs to flag with `JobLine.was_restored`."""
     lost: int = 0
     """The number of unfinished jobs that did not run or were definitely deleted."""
     restored: int = 0
@@ -83,6 +85,7 @@ class MissingJobGroup:
         """Merge another group into this group."""
         self.doubts |= other.doubts
         self.untraced |= other.untraced
+        self.maybe_done |= other.maybe_done
         self.lost += other.lost
         self.restored += other.restored
         self.parents += other.parents
@@ -337,6 +340,8 @@ def _add_unfinished_job(
     side = _compare_to_cutoff(row, job, entry)
     if may_have_run and side == "unknown" and not entry.is_paused:
         group.untraced.add(row.serial)
+    if row.mark == "restored" and row.presence == "" and _is_restored(row, entry):
+        group.maybe_done.add(row.serial)
     # Without a sign of a rollback, this ends up as a possible loss, which raises no alert.
     may_be_rolled_back = cause == "unseen" and side in ("unknown", "lost")
     if not (may_be_rolled_back or _counts_as_lost(row, entry, cause)):

@@ -455,8 +455,12 @@ def _iter_deletion_lines(
                     rank, previous_id = positions[name].get(serial, (0, ""))
                     job = replace(job, place=previous_id, rank=rank)
                 counts[name][job.state] += 1
-                is_untraced = job.is_untraced or serial in group.untraced
-                yield replace(job, doubt=group.doubts[serial] or job.doubt, is_untraced=is_untraced)
+                yield replace(
+                    job,
+                    doubt=group.doubts[serial] or job.doubt,
+                    is_untraced=job.is_untraced or serial in group.untraced,
+                    was_restored=serial in group.maybe_done,
+                )
     for name, group in groups.items():
         # An overwrite takes no scheduler. This copy would hide an intact one in an earlier loss.
         is_overwrite = group.doubts and group.doubts.keys() <= table.entries[name].overwritten
