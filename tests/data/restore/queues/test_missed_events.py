@@ -1,7 +1,7 @@
 """In export mode, missed events must not make one job look like another, or like a held job."""
 
 import random
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -18,6 +18,8 @@ from tests.support.servers import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
 HOLDING_OPTIONS = "{ deduplication: { id: 'sync', keepLastIfActive: true } }"
+EMIT_EVENTS = "await queue('mails').pause(); await queue('mails').resume();"
+DRAIN = "await queue('mails').drain(true);"
 
 
 @pytest.fixture
@@ -26,10 +28,14 @@ def backup_env(request, tmp_path):
         yield getattr(request, "param", ExportsEnv)(tmp_path, stack)
 
 
-def restore(backup_env):
+def run_restore(backup_env):
     args = ("--into", backup_env.url, "--loss", "all", "--no-pause", "--yes")
     result = sturdis("restore", backup_env.address, *args)
     assert result.returncode == 0, result.stderr
+
+
+def restore(backup_env):
+    run_restore(backup_env)
     backup_env.restart(backup_env.save())
 
 
@@ -117,6 +123,76 @@ def test_job_that_completes_after_trimmed_events_is_not_lost(backup_env):
     assert backup_env.losses() == []
 
 
+@contextmanager
+def logging_after_a_gap(backup_env, during_gap=lambda: None):
+    journaled = JournalBackup(backup_env.server.port, backup_env.address)
+    with journaled.running(is_restoring=lambda: True):  # which postpones the export after a gap
+        during_gap()
+        overflow = [("XADD", "bull:mails:events", "MAXLEN", 1, "*", "event", "drained")] * 3
+        backup_env.server.call_all([("MULTI",), *overflow, ("EXEC",)])
+        wait_until(lambda: any(block.gap for block in journaled.blocks()), "the gap is stored")
+        yield journaled
+
+
+def test_completed_job_stays_completed_if_a_restored_job_takes_its_id(backup_env):
+    backup_env.app(build_add_script("mails", 12, "{ delay: 36e5 }"))
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+        backup_env.app(build_add_script("mails", 5))
+    with backup_env.backed_up():
+        backup_env.app(EMIT_EVENTS)
+        trim_events(backup_env.server)
+        backup_env.app(build_finish_script("mails", 5))
+        run_restore(backup_env)
+    assert backup_env.losses() == []
+
+
+def test_jobs_that_were_added_after_an_empty_restart_are_not_lost_in_it(backup_env):
+    backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
+    with logging_after_a_gap(backup_env, backup_env.restart) as journaled:
+        backup_env.app(build_add_script("mails", 8))
+        wait_until(
+            lambda: sum(bool(change.fields) for change in journaled.changes()) >= 8,
+            "the jobs are stored",
+        )
+    backup_env.app(build_finish_script("mails", 8) + EMIT_EVENTS)
+    trim_events(backup_env.server)
+    backup_env.export()
+    assert list_certain_losses(backup_env) == []
+
+
+def test_unfinished_job_is_lost_whichever_job_its_last_events_belong_to(backup_env):
+    backup_env.app(build_add_script("mails", 12, "{ delay: 36e5 }"))
+    with backup_env.backed_up():
+        backup_env.server.call_all([("SELECT", 5), ("FLUSHDB",)])
+        backup_env.app(EMIT_EVENTS)
+        trim_events(backup_env.server)
+        postpone = (
+            "for (const job of await queue('mails').getDelayed()) await job.changeDelay(72e5);"
+        )
+        backup_env.app(postpone + DRAIN)
+    restore(backup_env)
+    assert count_delayed_jobs(backup_env) == 12
+
+
+@pytest.mark.parametrize("first_loss", ["drain", "overwrite"])
+def test_restored_job_that_cannot_have_run_is_restored_after_a_second_loss(backup_env, first_loss):
+    backup_env.app(build_add_script("mails", 12, "{ delay: 36e5 }"))
+    with backup_env.backed_up():
+        if first_loss == "drain":
+            backup_env.app(DRAIN)
+            run_restore(backup_env)
+            backup_env.app(EMIT_EVENTS)
+            trim_events(backup_env.server)
+        else:
+            backup_env.server.call("SET", "bull:mails:id", 0)
+            backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
+            run_restore(backup_env)
+        backup_env.app(DRAIN)
+    restore(backup_env)
+    assert count_delayed_jobs(backup_env) == 12
+
+
 def list_certain_losses(backup_env):
     return [jobs for jobs, is_uncertain in backup_env.losses() if not is_uncertain]
 
@@ -129,7 +205,7 @@ def test_single_sign_of_a_deletion_does_not_bring_back_completed_jobs(backup_env
     backup_env.app(build_add_script("mails", 12, "{ delay: 36e5, removeOnComplete: true }"))
     with backup_env.backed_up():
         backup_env.server.call_all(commands)
-        backup_env.app("await queue('mails').pause(); await queue('mails').resume();")
+        backup_env.app(EMIT_EVENTS)
         trim_events(backup_env.server)
         backup_env.app("await queue('mails').promoteJobs();" + build_finish_script("mails", 12))
     assert list_certain_losses(backup_env) == []
@@ -143,7 +219,7 @@ def test_jobs_that_survive_a_rollback_and_then_complete_are_not_restored(backup_
     backup_env.app(build_add_script("mails", 20, "{ delay: 36e5 }"))
     with backup_env.backed_up():
         backup_env.restart(snapshot)
-        backup_env.app("await queue('mails').pause(); await queue('mails').resume();")
+        backup_env.app(EMIT_EVENTS)
         trim_events(backup_env.server)
         backup_env.app(build_finish_script("mails", 3))
     restore(backup_env)
@@ -152,13 +228,8 @@ def test_jobs_that_survive_a_rollback_and_then_complete_are_not_restored(backup_
 
 @pytest.mark.parametrize("cause", ["flush", "restart"])
 def test_jobs_that_completed_between_two_gaps_are_not_restored(backup_env, cause):
-    server = backup_env.server
     backup_env.app(build_add_script("mails", 2, "{ delay: 36e5 }") + build_add_script("mails", 5))
-    journaled = JournalBackup(server.port, backup_env.address)
-    with journaled.running(is_restoring=lambda: True):  # which postpones the export after a gap
-        overflow = [("XADD", "bull:mails:events", "MAXLEN", 1, "*", "event", "drained")] * 3
-        server.call_all([("MULTI",), *overflow, ("EXEC",)])
-        wait_until(lambda: any(block.gap for block in journaled.blocks()), "the gap is stored")
+    with logging_after_a_gap(backup_env) as journaled:
         backup_env.app(build_finish_script("mails", 5))
         wait_until(
             lambda: sum(change.state == "completed" for change in journaled.changes()) == 5,

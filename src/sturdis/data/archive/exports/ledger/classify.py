@@ -266,7 +266,9 @@ def _diagnose_unfinished_job(
     row: _JobRow, job: JobLine | None, entry: QueueEntry, now_ms: int
 ) -> tuple[MissingCause, bool]:
     """Return how an unfinished job disappeared, and whether it may have run first."""
-    if row.serial in entry.overwritten:
+    is_gone_again = row.mark == "restored" and row.presence == ""
+    is_lost_again = is_gone_again and job and job.id not in entry.changed_after_reuse
+    if row.serial in entry.overwritten and not is_lost_again:
         return "overwritten", False
     is_still_delayed = (
         job and job.state == "delayed" and float(job.place) / DELAY_SCORE_MULTIPLIER > now_ms
@@ -340,7 +342,8 @@ def _add_unfinished_job(
     side = _compare_to_cutoff(row, job, entry)
     if may_have_run and side == "unknown" and not entry.is_paused:
         group.untraced.add(row.serial)
-    if row.mark == "restored" and row.presence == "" and _is_restored(row, entry):
+    may_be_done = _may_have_run_since_restore(row, job, entry, may_have_run=may_have_run)
+    if row.mark == "restored" and row.presence == "" and may_be_done:
         group.maybe_done.add(row.serial)
     # Without a sign of a rollback, this ends up as a possible loss, which raises no alert.
     may_be_rolled_back = cause == "unseen" and side in ("unknown", "lost")
@@ -351,7 +354,7 @@ def _add_unfinished_job(
         group.delayed += 1
     if job.state == "waiting-children":
         group.parents += 1
-    if _is_restored(row, entry):
+    if row.presence == "present" or row.mark == "replaced" or (row.mark and may_be_done):
         group.restored += 1
 
 
@@ -380,16 +383,16 @@ def _counts_as_lost(row: _JobRow, entry: QueueEntry, cause: MissingCause) -> boo
     return entry.has_evictions
 
 
-def _is_restored(row: _JobRow, entry: QueueEntry) -> bool:
-    if row.presence == "present" or row.mark == "replaced":
+def _may_have_run_since_restore(
+    row: _JobRow, job: JobLine, entry: QueueEntry, *, may_have_run: bool
+) -> bool:
+    """Return whether a run can explain that a restored job is gone again."""
+    if entry.is_bull:
         return True
-    if not row.mark:
-        return False
-    # Its events could also belong to the job that took its ID.
+    # Its events were attributed to the job that took its ID.
     if row.serial in entry.overwritten:
-        return True
-    # The job was restored and is gone again, which is fine if it could have run unobserved.
-    return entry.is_bull or any(gap.is_blind for gap in entry.gaps if not gap.is_data_loss)
+        return job.id in entry.changed_after_reuse
+    return may_have_run and any(gap.is_blind for gap in entry.gaps if not gap.is_data_loss)
 
 
 def _classify_causes(

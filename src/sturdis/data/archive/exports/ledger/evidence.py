@@ -148,13 +148,17 @@ def detect_counter_reset(
     if _has_counter_decreased(table, entry, now):
         is_blind = not is_followed or any(gap.is_blind for gap in entry.gaps)
         table.record_gap(entry, kind, clock.now_ms(), is_blind=is_blind)
+    elif table.restart and table.restart.is_empty and entry.exported and kind == "reset":
+        # The counters have passed their old values again, so the restart looked like a trim.
+        step = table.restart.find_step(entry)
+        entry.gaps = [
+            gap._replace(kind=kind) if (gap.step, gap.kind) == (step, "trimmed") else gap
+            for gap in entry.gaps
+        ]
 
 
 def _has_counter_decreased(table: JobTable, entry: QueueEntry, now: QueueCounters | None) -> bool:
     if now is None:
-        return True
-    # It must have, even if it has passed its old value again during the gap.
-    if table.restart and table.restart.is_empty and entry.exported and entry.was_trimmed:
         return True
     # A generated ID is only reused if the counter decreased.
     if table.has_generated_job(entry, f"is_displaced AND {_UNFINISHED_JOB_SQL}"):
@@ -294,7 +298,7 @@ def _mark_existing_hashes(
     """Mark jobs that exist under their old or new ID, and return the number finished."""
     finished = 0
     renamed = [(b"%s-%s" % (job, timestamp), timestamp) for job, timestamp in jobs if timestamp]
-    for candidates in (jobs, renamed if entry.gaps else []):
+    for candidates in (jobs, renamed if entry.may_have_renamed_jobs else []):
         commands = [("HMGET", queue.key(job), "timestamp", "finishedOn") for job, _ in candidates]
         for (job, _timestamp), reply in zip(
             candidates, execute_pipeline(link, commands), strict=True
@@ -313,7 +317,7 @@ def _find_orphans(table: JobTable, entry: QueueEntry, link: RedisConnection, que
     for _walk in range(_ORPHAN_SCAN_PASSES):
         for ids in reader.scan_state_ids(link, queue, () if entry.is_bull else ("completed",)):
             for job in ids:
-                saved = job.rpartition(b"-")[0] if entry.gaps else job
+                saved = job.rpartition(b"-")[0] if entry.may_have_renamed_jobs else job
                 condition = "id IN (?, ?) AND presence = 'unplaced'"
                 table.update(entry, "presence = 'present'", condition, job, saved)
     _apply_new_events(table, entry, link, queue)

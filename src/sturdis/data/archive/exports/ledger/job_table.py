@@ -46,7 +46,7 @@ CREATE TABLE jobs (
     serial INTEGER PRIMARY KEY, queue, id, timestamp, line, scheduler, is_parent,
     state, detail DEFAULT '', event DEFAULT '', step DEFAULT 0, is_exported DEFAULT 0,
     is_early DEFAULT 1, is_removed DEFAULT 0, is_displaced DEFAULT 0, presence DEFAULT '',
-    mark DEFAULT '', is_stray DEFAULT 0, place, rank
+    mark DEFAULT '', is_stray DEFAULT 0, place, rank, other_timestamp
 );
 CREATE INDEX ids ON jobs (queue, id);
 CREATE INDEX schedulers ON jobs (queue, scheduler) WHERE scheduler IS NOT NULL;
@@ -61,6 +61,7 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 - `step`: a counter that orders changes and gaps.
 - `is_early`: the job existed before the server or the later export was read.
 - `is_displaced`: another job has taken its id; see `identity.ID_REUSE_CONFIRMED`.
+- `other_timestamp`: the timestamp of the job that has its id on the server.
 - `mark`: what a restore did with it, "restored" or "replaced".
 - `is_stray`: it has events but was neither exported nor added, so a restore may have written it.
 - `place`: as in `JobChange`.
@@ -360,6 +361,8 @@ class JobTable:
     def _apply_change(self, entry: QueueEntry, change: JobChange, *, is_early: bool) -> None:
         self.step += 1
         owner = self._find_id_owner(entry, change)
+        if entry.reused_at and not change.added:
+            entry.changed_after_reuse.add(change.id)
         if owner is not None:
             # The event was applied before.
             if event_sort_key(change.event) <= event_sort_key(owner.event):
@@ -574,7 +577,7 @@ class JobTable:
             ("present" if is_placed else "unplaced", entry.number, job, saved, timestamp),
         )
         self._execute(
-            "UPDATE jobs SET is_displaced = classify_reuse(?3, timestamp)"
+            "UPDATE jobs SET is_displaced = classify_reuse(?3, timestamp), other_timestamp = ?3"
             " WHERE queue = ?1 AND id = ?2 AND timestamp != ?3 AND is_early",
             (entry.number, job, timestamp),
         )

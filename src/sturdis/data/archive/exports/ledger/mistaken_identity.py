@@ -9,20 +9,22 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sturdis.data.archive.exports import retention
-from sturdis.data.archive.exports.ledger import evidence, identity
-from sturdis.data.archive.exports.ledger.job_table import JobTable
+from sturdis.data.archive.exports.ledger import evidence
+from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.records import ExportQueueState, QueueCounters
 
 _IS_MISSING_SQL = "serial = ? AND presence = '' AND mark = ''"
 
-_HAS_UNSEEN_SUCCESSOR_SQL = f"""
-is_displaced NOT IN (0, {identity.ID_REUSE_ASSUMED}) AND NOT EXISTS (
+_HAS_UNSEEN_SUCCESSOR_SQL = """
+CAST(other_timestamp AS INTEGER) > CAST(timestamp AS INTEGER) AND NOT EXISTS (
     SELECT 1 FROM jobs AS later
     WHERE later.queue = jobs.queue AND later.id = jobs.id AND later.serial > jobs.serial
 )
-"""  # noqa: S608
-"""The server has another job with this ID, and no event has added it."""
+"""
+"""The server has a newer job with this ID, and no event has added it. An older one was restored."""
+
+_HAS_ENDED_SQL = f"serial = ? AND (is_removed OR state IN {TERMINAL_STATES})"
 
 
 class ResetSigns(NamedTuple):
@@ -72,10 +74,14 @@ def undo_events_of_other_jobs(table: JobTable, entry: QueueEntry, signs: ResetSi
         is_missing = has_successor or table.has_generated_job(entry, _IS_MISSING_SQL, saved.serial)
         if not (has_successor or (may_be_emptied and is_missing)):
             continue
-        table.return_to_state(entry, saved)
-        # A deletion that was not seen may be in a gap that follows the job's own events.
-        is_after_loss = bool(deletion_steps) or all(map(saved.spans, possible_steps))
+        # A deletion that was not seen may be in a gap that follows the job's own events. Without a
+        # successor, it may also be in a gap before the job was added.
+        steps = [step for step in possible_steps if step > saved.step or not has_successor]
+        is_after_loss = bool(deletion_steps) or all(map(saved.spans, steps))
         if is_after_loss and (has_successor or is_emptied):
+            table.return_to_state(entry, saved)
             entry.doubted.discard(saved.serial)
-        else:
+        # An unfinished job is lost in either case.
+        elif table.select(entry, "1", _HAS_ENDED_SQL, saved.serial).fetchone():
+            table.return_to_state(entry, saved)
             entry.doubted.add(saved.serial)

@@ -93,6 +93,8 @@ class QueueEntry:
     """The jobs that new jobs overwrote. Like the two fields above, it holds serial numbers."""
     overwritten_after_read: list[str] = field(default_factory=list)
     """The IDs of the overwritten jobs that the later export still contains."""
+    changed_after_reuse: set[str] = field(default_factory=set)
+    """The IDs with later events than their `added` event, once any ID has been reused."""
     doubted: set[int] = field(default_factory=set)
     """The serial numbers of jobs whose last events may be another's. See `mistaken_identity`."""
     inheritors: set[int] = field(default_factory=set)
@@ -118,6 +120,11 @@ class QueueEntry:
     def was_reset(self) -> bool:
         """Whether the queue was deleted since the export."""
         return any(gap.kind == "reset" for gap in self.gaps)
+
+    @property
+    def may_have_renamed_jobs(self) -> bool:
+        """Whether IDs may have been reused, so that a restore would have given jobs new ones."""
+        return bool(self.gaps or self.reused_at)
 
     @property
     def was_trimmed(self) -> bool:
