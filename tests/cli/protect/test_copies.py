@@ -115,6 +115,8 @@ def test_production_resumes_its_backup_after_a_copy_took_it_during_a_freeze(crea
     status = json.loads(production.instance.run_inside("sturdis archive status --json").stdout)
     assert status["problems"]
     assert all("may be the copy's jobs" in problem for problem in status["problems"])
+    refusal = production.instance.run_inside("sturdis restore --loss all --yes")
+    assert (refusal.returncode, production.list_jobs()) == (2, jobs)
     production.crash_redis()
     wait_for_jobs(production, jobs)
 

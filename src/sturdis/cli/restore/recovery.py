@@ -113,6 +113,7 @@ class QueueRestoreSession:
                 status = self._backup.status(server, advice, "restore")
         self._results.problems = [str(fault) for fault in status.faults]
         losses = unreadable.select_losses(status, typed)
+        by_loss.require_own_losses(losses, typed)
         # Outdated jobs go first, since they can have the IDs of lost ones.
         for report in restarts:
             assert server is not None  # noqa: S101

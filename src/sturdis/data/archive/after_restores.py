@@ -61,7 +61,7 @@ def _flag_losses_of_copy(losses: Sequence[OpenLoss], store: Store) -> Sequence[O
     if owner is None or not owner.reclaimed_ms:
         return losses
     return [
-        replace(loss, description=f"{loss.description}. {COPY_CAVEAT}")
+        replace(loss, description=f"{loss.description}. {COPY_CAVEAT}", may_be_of_copy=True)
         if owner.copy_since_ms
         <= (loss.noticed_ms or loss.time_ms)
         <= owner.reclaimed_ms + RESUMPTION_MS

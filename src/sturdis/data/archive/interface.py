@@ -76,6 +76,8 @@ class OpenLoss(Struct, frozen=True, kw_only=True):
     """The Redis command that caused the loss, if a flush was recorded."""
     is_recorded: bool = True
     """False if the loss was only found by a live comparison and cannot be acknowledged yet."""
+    may_be_of_copy: bool = False
+    """Whether a copy of the deployment had the backup then, so that the jobs may be its own."""
 
     @property
     def cause(self) -> str:

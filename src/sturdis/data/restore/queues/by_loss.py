@@ -44,6 +44,19 @@ def select_losses(status: BackupStatus, typed: Sequence[str]) -> list[OpenLoss]:
     return sorted(selected_losses, key=lambda loss: -loss.time_ms)
 
 
+def require_own_losses(losses: Sequence[OpenLoss], typed: Sequence[str]) -> None:
+    """Raise `UsageError` if only `all` has selected a loss whose jobs may be a copy's."""
+    unnamed = (loss for loss in losses if not any(map(loss.has_id, typed)))
+    if ids := [loss.short_id for loss in unnamed if loss.may_be_of_copy]:
+        raise UsageError(
+            "usage",
+            "--loss all could restore another deployment's jobs, so nothing was restored",
+            why="a copy of this deployment was using the backup at the time of "
+            f"{units.format_list(ids, MAX_IDS_SHOWN)}",
+            do="acknowledge the copy's losses, or pass the ID of each loss to restore",
+        )
+
+
 def build_loss_request(loss: OpenLoss, request: QueueRestoreRequest) -> QueueRestoreRequest:
     """Return a copy of `request` that restores only the given loss."""
     restore_point = plan.parse_moment(loss.point)
