@@ -39,7 +39,7 @@ class ResetSigns(NamedTuple):
 def collect_reset_signs(
     entry: QueueEntry, now: ExportQueueState | None, *, has_flush: bool
 ) -> ResetSigns:
-    """Compare a queue's counters with those of the export."""
+    """Compare a queue's current counters with the exported ones."""
     before = entry.exported.progress if entry.exported else QueueCounters()
     after = now.progress if now else QueueCounters()
     has_fewer_events = retention.was_deleted(replace(before, last_id=0), after)
