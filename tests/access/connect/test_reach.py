@@ -1,6 +1,7 @@
 """From a name to the right server: logins, sentinels and the nodes of a Cluster."""
 
 import os
+import threading
 from dataclasses import replace
 
 import pytest
@@ -16,7 +17,7 @@ from sturdis.model.target import TargetRequest
 from tests.support.clusters import running_cluster
 from tests.support.running import error_code, sturdis
 from tests.support.sentinels import sentinel
-from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.servers import LOOPBACK, TriggeringProxy, start_server, wait_until
 from tests.targets import TargetEnv
 
 pytestmark = pytest.mark.tier("embedded")
@@ -112,6 +113,22 @@ def test_queries_an_open_sentinel_when_the_master_has_an_acl_user(server, tmp_pa
         connected = at_address(url(watching, f"app:{SECRET}@"))
         facts = sentinels.query_all_sentinels(connected.sentinels, connected.address)
     assert [view.master for view in facts.sentinels] == [f"{LOOPBACK}:{server.port}"]
+
+
+@pytest.mark.slow
+def test_sentinel_that_misses_one_reply_is_healthy(server, tmp_path):
+    test_ended = threading.Event()
+    with (
+        sentinel(tmp_path / "sentinel", jobs=server.port) as watching,
+        TriggeringProxy(watching.port) as proxy,
+    ):
+        connected = at_address(url(proxy))
+        proxy.trigger = b"CKQUORUM"
+        proxy.action = test_ended.wait
+        facts = sentinels.query_all_sentinels(connected.sentinels, connected.address)
+        test_ended.set()
+    assert proxy.trigger is None
+    assert [view.trouble for view in facts.sentinels] == [""]
 
 
 def test_several_masters_require_a_name(server, other, tmp_path):

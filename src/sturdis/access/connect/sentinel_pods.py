@@ -68,7 +68,9 @@ def _query_sentinels(
             with PortForward(cluster, pod, SENTINEL_PORT) as forward:
                 forward.check_access()
                 address = Address("", username=STURDIS_USER.name, password=login, path=forward.path)
-                view, reported_replicas = sentinels.query_sentinel(pod.name, address, name)
+                view, reported_replicas = sentinels.query_sentinel(
+                    pod.name, address, name, retry_timeout=True
+                )
         except ClusterError as error:
             view = SentinelView(pod.name, trouble=error.why)
             reported_replicas = ()

@@ -9,7 +9,7 @@ from msgspec import structs
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.reconnecting import ReconnectingConnection
-from sturdis.errors import SturdisError
+from sturdis.errors import SturdisError, suppress_codes
 from sturdis.model import replies
 from sturdis.model.address import Address, Sentinels
 from sturdis.model.aof import election
@@ -142,7 +142,9 @@ def query_all_sentinels(sentinels: Sentinels | None, master: Address) -> Sentine
     replicas: list[ReplicaView] = []
     for sentinel in sentinels.addresses:
         address = _drop_unneeded_login(add_credentials(sentinel, master))
-        view, reported_replicas = query_sentinel(str(sentinel), address, sentinels.master_name)
+        view, reported_replicas = query_sentinel(
+            str(sentinel), address, sentinels.master_name, retry_timeout=True
+        )
         views.append(view)
         replicas += reported_replicas
     return SentinelFacts(sentinels.master_name, tuple(views), merge_replica_views(replicas))
@@ -176,7 +178,7 @@ def merge_replica_views(views: list[ReplicaView]) -> tuple[ReplicaView, ...]:
 
 
 def query_sentinel(
-    name: str, address: Address, master_name: str
+    name: str, address: Address, master_name: str, *, retry_timeout: bool = False
 ) -> tuple[SentinelView, tuple[ReplicaView, ...]]:
     """Return one sentinel's view of the master, and of the replicas.
 
@@ -184,16 +186,26 @@ def query_sentinel(
         name: The sentinel's display name.
         address: The sentinel's address, with credentials.
         master_name: The name of the monitored master.
+        retry_timeout: Whether to ask again, with a longer timeout, if the sentinel does not reply.
+            A slow disk or DNS lookup blocks a healthy sentinel for seconds.
     """
     try:
-        with RedisConnection(
-            client.resolve_credentials(address), reply_seconds=SENTINEL_TIMEOUT_SECONDS
-        ) as link:
-            master_fields = query_master(link.call, master_name)
-            quorum_reply = replies.as_text(link.call("SENTINEL", "CKQUORUM", master_name))
-            entries = replies.as_array(link.call("SENTINEL", "REPLICAS", master_name))
+        if retry_timeout:
+            with suppress_codes("target.silent"):
+                return _read_views(name, address, master_name, SENTINEL_TIMEOUT_SECONDS)
+        seconds = client.REPLY_TIMEOUT_SECONDS if retry_timeout else SENTINEL_TIMEOUT_SECONDS
+        return _read_views(name, address, master_name, seconds)
     except SturdisError as error:
         return SentinelView(name, trouble=error.why), ()
+
+
+def _read_views(
+    name: str, address: Address, master_name: str, reply_seconds: float
+) -> tuple[SentinelView, tuple[ReplicaView, ...]]:
+    with RedisConnection(client.resolve_credentials(address), reply_seconds=reply_seconds) as link:
+        master_fields = query_master(link.call, master_name)
+        quorum_reply = replies.as_text(link.call("SENTINEL", "CKQUORUM", master_name))
+        entries = replies.as_array(link.call("SENTINEL", "REPLICAS", master_name))
     master = f"{master_fields['ip']}:{master_fields['port']}" if "ip" in master_fields else ""
     # Skip backup processes, which replicate with port 0 and stay in the sentinels' lists forever.
     replicas = tuple(
