@@ -285,6 +285,20 @@ def test_restores_a_new_job_that_is_removed_in_place_of_an_older_job(
 
 
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_counts_a_new_job_that_an_older_job_deletes_before_it_is_read(backup_env, is_deleted):
+    options = json.dumps({"removeOnComplete": is_deleted})
+    backup_env.app(build_add_script("mails", 1, options) + START_JOB)
+    backup_env.server.call("PERSIST", "bull:mails:1:lock")
+    with backup_env.backed_up():
+        evict_counter(backup_env.server)
+        backup_env.app(build_add_script("mails", 1, options) + COMPLETE_JOB % 1)
+    args = ("--into", backup_env.url, "--loss", "all", "--dry-run")
+    plan = sturdis("restore", backup_env.address, *args).stdout
+    assert ("Cannot restore 1 job whose data" in plan) == is_deleted, plan
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
 def test_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(backup_env):
     backup_env.app(OLD_JOBS + build_add_script("mails", 1, "{}"))
     with backup_env.backed_up():

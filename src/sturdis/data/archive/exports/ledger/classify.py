@@ -105,6 +105,10 @@ class _JobRow(NamedTuple):
     presence: str
     mark: str
 
+    @property
+    def is_gone_after_restore(self) -> bool:
+        return self.mark == "restored" and self.presence == ""
+
 
 @dataclass
 class _JobsByCause:
@@ -160,6 +164,8 @@ def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) 
         if deletion:
             group.noticed_ms = deletion.time_ms
 
+        if job and _has_deleted_unread_job(row, job, entry):
+            group.unsaved += 1
         if job is None:
             # Its data was never read, so it can only be counted.
             if cause not in ("removed", "unseen"):
@@ -177,6 +183,12 @@ def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) 
             if cause == "silent":
                 causes.newest_silent = max(causes.newest_silent, row.serial)
     return causes
+
+
+def _has_deleted_unread_job(row: _JobRow, job: JobLine, entry: QueueEntry) -> bool:
+    """Return whether completing this job deleted the new job that had overwritten it."""
+    was_completed = row.is_displaced and job.id in entry.completed_before_read
+    return bool(was_completed and job.state == "active" and _is_set(job, "removeOnComplete"))
 
 
 def _find_harmless_deletions(
@@ -244,7 +256,7 @@ def _diagnose_finished_job(
     if row.presence == "unplaced":
         return "unplaced"
     # The job failed after the export and BullMQ deleted it immediately.
-    if job and _is_removed_on_fail(job):
+    if job and _is_set(job, "removeOnFail"):
         return None
     if deletion := verdicts.find_deletion_after(row.step, entry.gaps):
         return deletion.cause
@@ -255,9 +267,9 @@ def _diagnose_finished_job(
     return None
 
 
-def _is_removed_on_fail(job: JobLine) -> bool:
+def _is_set(job: JobLine, option: str) -> bool:
     try:
-        return json.loads(job.fields.get("opts", "{}")).get("removeOnFail") is True
+        return json.loads(job.fields.get("opts", "{}")).get(option) is True
     except (ValueError, AttributeError):
         return False
 
@@ -266,8 +278,7 @@ def _diagnose_unfinished_job(
     row: _JobRow, job: JobLine | None, entry: QueueEntry, now_ms: int
 ) -> tuple[MissingCause, bool]:
     """Return how an unfinished job disappeared, and whether it may have run first."""
-    is_gone_again = row.mark == "restored" and row.presence == ""
-    is_lost_again = is_gone_again and job and job.id not in entry.changed_after_reuse
+    is_lost_again = row.is_gone_after_restore and job and job.id not in entry.changed_after_reuse
     if row.serial in entry.overwritten and not is_lost_again:
         return "overwritten", False
     is_still_delayed = (
@@ -343,7 +354,7 @@ def _add_unfinished_job(
     if may_have_run and side == "unknown" and not entry.is_paused:
         group.untraced.add(row.serial)
     may_be_done = _may_have_run_since_restore(row, job, entry, may_have_run=may_have_run)
-    if row.mark == "restored" and row.presence == "" and may_be_done:
+    if row.is_gone_after_restore and may_be_done:
         group.maybe_done.add(row.serial)
     # Without a sign of a rollback, this ends up as a possible loss, which raises no alert.
     may_be_rolled_back = cause == "unseen" and side in ("unknown", "lost")

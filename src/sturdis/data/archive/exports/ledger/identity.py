@@ -71,6 +71,18 @@ def is_new_job(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
     return event_sort_key(change.added) > event_sort_key(last)
 
 
+def is_completion_of_older_job(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
+    """Return whether an older job's worker completed an ID before the ID's new job was read."""
+    if entry.is_bull or change.state != "completed" or not change.ended_without_start:
+        return False
+    if change.added:
+        return owner.state in STARTED_STATES
+    may_have_started = owner.state in STARTED_STATES or any(
+        gap.step > owner.step for gap in entry.gaps
+    )
+    return owner.timestamp is None and not may_have_started
+
+
 def has_finished_predecessor(state: str, fields: Mapping[str, str]) -> bool:
     """Return whether a job that has not started has overwritten a finished job."""
     return state not in STARTED_STATES and has_inherited(fields, "finishedOn")

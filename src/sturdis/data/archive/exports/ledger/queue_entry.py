@@ -99,6 +99,8 @@ class QueueEntry:
     """The serial numbers of jobs whose last events may be another's. See `mistaken_identity`."""
     inheritors: set[int] = field(default_factory=set)
     """The serial numbers of new jobs whose ID also belongs to a finished job. See `stranded`."""
+    completed_before_read: set[str] = field(default_factory=set)
+    """The IDs that an older job completed before the new job with that ID was read."""
     unchecked: set[int] = field(default_factory=set)
     """The serial numbers of jobs that are assumed to exist only because they have new events."""
     listed_twice: set[int] = field(default_factory=set)

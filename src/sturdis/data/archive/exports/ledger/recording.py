@@ -129,7 +129,8 @@ def record_deletions(
     Jobs that still exist on the server must be marked in the table first. See
     `bulk_deletions.record_between_exports` for the arguments.
     """
-    _collect_queue_evidence(table, later, server, followed)
+    evictions = later.counters.evictions_since(table.base.counters) or 0
+    _collect_queue_evidence(table, later, server, followed, has_evictions=evictions > 0)
     if table.restart:
         restarts.evaluate_bull_queues(table, table.restart, later.queues.values(), server)
         restarts.exclude_held_jobs(table, server)
@@ -137,7 +138,7 @@ def record_deletions(
     for entry in table.changed_entries.values():
         table.requeue_scheduler_jobs(entry)
         schedulers.rewind_schedulers(table, entry)
-    if evictions := later.counters.evictions_since(table.base.counters):
+    if evictions:
         _mark_evicted_jobs(table, server, evictions)
     else:
         _mark_drained_jobs(table, server)
@@ -179,19 +180,23 @@ def record_deletions(
 
 
 def _collect_queue_evidence(
-    table: JobTable, later: ObservedServerState, server: PairedServer, followed: Collection[Queue]
+    table: JobTable,
+    later: ObservedServerState,
+    server: PairedServer,
+    followed: Collection[Queue],
+    *,
+    has_evictions: bool,
 ) -> None:
     """Update each queue's entry and jobs with the evidence that events do not provide."""
-    evictions = later.counters.evictions_since(table.base.counters) or 0
     has_flush = bool(later.counters.flushes_since(table.base.counters))
     for name, entry in table.changed_entries.items():
-        entry.has_evictions = evictions > 0
+        entry.has_evictions = has_evictions
         now = later.queues.get(name)
         signs = mistaken_identity.collect_reset_signs(entry, now, has_flush=has_flush)
         may_reuse_ids = bool(table.restart or signs.has_counter_fallen or signs.has_flush)
         with server.select(name) as (link, queue):
             # An export does not find a queue whose `id` and `meta` were evicted.
-            if evictions and name not in later.queues:
+            if has_evictions and name not in later.queues:
                 evidence.mark_live_jobs(table, entry, link, queue)
             held_jobs.fill_released_jobs(table, entry)
             held_jobs.find_unseen_releases(table, entry, link, queue, may_reuse_ids=may_reuse_ids)
