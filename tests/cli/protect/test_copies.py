@@ -115,8 +115,12 @@ def test_production_resumes_its_backup_after_a_copy_took_it_during_a_freeze(crea
     status = json.loads(production.instance.run_inside("sturdis archive status --json").stdout)
     assert status["problems"]
     assert all("may be the copy's jobs" in problem for problem in status["problems"])
-    refusal = production.instance.run_inside("sturdis restore --loss all --yes")
-    assert (refusal.returncode, production.list_jobs()) == (2, jobs)
+    for selection in ("--loss all", "--all-queues"):
+        refusal = production.instance.run_inside(f"sturdis restore {selection} --yes")
+        assert (refusal.returncode, production.list_jobs()) == (2, jobs)
+        assert "another deployment's jobs" in refusal.stderr
+    listing = production.instance.run_inside("sturdis restore --dry-run").stdout
+    assert "To restore it anyway" in listing
     production.crash_redis()
     wait_for_jobs(production, jobs)
 

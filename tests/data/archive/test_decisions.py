@@ -79,7 +79,8 @@ def test_before_flushdb_selects_a_flush():
 def test_default_selection_has_only_confirmed_losses():
     obstacle = TargetError("target.in_use", "it is in use", why="it has keys", do="empty it")
     for seed in SEEDS:
-        sorts = random.Random(seed).choices(("certain", "unknown", "quiet"), k=seed % 9)  # noqa: S311
+        kinds = ("certain", "unknown", "quiet", "of a copy")
+        sorts = random.Random(seed).choices(kinds, k=seed % 9)  # noqa: S311
         losses = [
             OpenLoss(
                 time_ms=number,
@@ -88,7 +89,8 @@ def test_default_selection_has_only_confirmed_losses():
                 queues=(),
                 jobs=1,
                 description="",
-                is_certain=sort == "certain",
+                is_certain=sort in ("certain", "of a copy"),
+                may_be_of_copy=sort == "of a copy",
                 is_quiet=sort == "quiet",
                 is_of_all_queues=True,
                 advice="",
@@ -108,7 +110,9 @@ def test_default_selection_has_only_confirmed_losses():
         )
         planned = offer.build_offer(status, obstacle, is_agreed=False)
         assert {*planned.earlier, *planned.losses} == {*losses}
-        likeliest = [loss for loss in alarms if loss.is_certain] or alarms[-1:]
+        own_losses = [loss for loss in alarms if not loss.may_be_of_copy]
+        assert planned.confirmed_losses == [loss for loss in own_losses if loss.is_certain]
+        likeliest = planned.confirmed_losses or own_losses[-1:]
         assert [planned.losses[number - 1] for number in planned.default] == likeliest
         assert planned.refusal.code == obstacle.code
 

@@ -52,7 +52,7 @@ def format_note(loss: OpenLoss) -> str:
         return f"{loss.short_id} raised no alert: {ensure_period(loss.description)}"
     if not loss.is_certain:
         return f"{loss.short_id} is not certain: {ensure_period(loss.description)}"
-    if loss.jobs is None or not loss.is_recorded:
+    if loss.jobs is None or not loss.is_recorded or loss.may_be_of_copy:
         return f"{loss.short_id}: {ensure_period(loss.description)}"
     return ""
 

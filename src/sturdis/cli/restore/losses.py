@@ -34,16 +34,14 @@ class LossListView:
 
     def format_losses(self, offer: RestoreOffer) -> str:
         """Format the losses with their restore commands, followed by any backup warnings."""
-        certain_losses = [loss for loss in offer.losses if loss.is_certain]
-        purpose = (
-            "To restore a loss, run its command:" if certain_losses[1:] else "Restore the jobs:"
-        )
+        confirmed = offer.confirmed_losses
+        purpose = "To restore a loss, run its command:" if confirmed[1:] else "Restore the jobs:"
         return screen.join_sections(
-            _format_overview(offer, certain_losses),
-            screen.format_suggestion(purpose, *map(self.build_command, certain_losses))
-            if certain_losses
+            _format_overview(offer, confirmed),
+            screen.format_suggestion(purpose, *map(self.build_command, confirmed))
+            if confirmed
             else "",
-            self.format_uncertain_losses([loss for loss in offer.losses if not loss.is_certain]),
+            self.format_uncertain_losses(offer.doubtful_losses),
             self.format_warnings(offer),
         )
 
@@ -143,16 +141,15 @@ class LossListView:
         Raises:
             CancelledError: `usage.not_agreed` if nothing is selected, except in a dry run.
         """
-        certain_losses = [loss for loss in offer.losses if loss.is_certain]
-        if 0 < len(certain_losses) <= MAX_AUTO_SELECTED_LOSSES:
-            uncertain = self.format_uncertain_losses(
-                [loss for loss in offer.losses if not loss.is_certain]
-            )
+        confirmed = offer.confirmed_losses
+        if 0 < len(confirmed) <= MAX_AUTO_SELECTED_LOSSES:
             text = screen.join_sections(
-                _format_overview(offer, certain_losses), uncertain, self.format_warnings(offer)
+                _format_overview(offer, confirmed),
+                self.format_uncertain_losses(offer.doubtful_losses),
+                self.format_warnings(offer),
             )
             output.text(f"{text}\n", err=True)
-            return certain_losses
+            return confirmed
         text = screen.join_sections(
             _format_overview(offer, offer.losses, is_numbered=True), self.format_warnings(offer)
         )
@@ -179,7 +176,7 @@ def _format_overview(
     offer: RestoreOffer, annotated_losses: Sequence[OpenLoss], *, is_numbered: bool = False
 ) -> str:
     """Format the headline, the table of losses, and notes on the given losses."""
-    certain_losses = [loss for loss in offer.losses if loss.is_certain]
+    certain_losses = offer.confirmed_losses
     if not offer.losses:
         headline = screen.format_headline("No lost jobs found")
     elif not certain_losses:

@@ -22,12 +22,14 @@ from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress
+from sturdis.data.archive import after_restores
 from sturdis.data.archive.interface import OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stores.key_periods import ADD_KEY_HINT
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import times
-from sturdis.data.restore.queues import from_stream, pauses
+from sturdis.data.restore.plan import Latest
+from sturdis.data.restore.queues import by_loss, from_stream, pauses
 from sturdis.data.restore.queues.other_databases import OtherDatabaseLoss
 from sturdis.data.restore.queues.outcomes import (
     MAX_ITEMS_SHOWN,
@@ -106,6 +108,8 @@ def recover(
         path = folder / "lost.jsonl"
         with _suggest_other_databases(find_left_out):
             recovery = _find_lost_jobs(source, request, server, path)
+        if loss is None or loss.may_be_of_copy:
+            _check_for_jobs_of_copy(output, request, recovery)
         excluded_losses = find_left_out(recovery.exported_queues)
         origin = build_origin(
             source,
@@ -160,6 +164,20 @@ def recover(
     return restore_jobs.RestoreOutput(status, values, text), {
         *(loss.queues if loss else request.queues)
     }
+
+
+def _check_for_jobs_of_copy(
+    output: Output, request: QueueRestoreRequest, found: SearchResult
+) -> None:
+    """Refuse jobs that may be a copy's. If the user has chosen their restore point, only warn."""
+    if not found.outcomes:
+        return
+    copy_period = after_restores.load_copy_period(open_store(request.store))
+    if not any(time_ms in copy_period for time_ms in found.deletion_times):
+        return
+    if isinstance(request.wanted, Latest):
+        raise by_loss.build_copy_error("--queue or --all-queues", "the last deletion")
+    output.warning(after_restores.COPY_CAVEAT)
 
 
 def _collect_affected_queues(outcomes: Sequence[QueueRestoreOutcome], path: Path) -> set[Queue]:

@@ -53,18 +53,22 @@ def add_restore_history(
     return status
 
 
+def load_copy_period(store: Store) -> range:
+    """Return the times, in milliseconds, at which a lost job may belong to a deployment's copy."""
+    owner = None
+    with suppress(ArchiveError):  # losses must be reported and restored even without the record
+        owner = DeploymentRecords(store).read_owner()
+    if owner is None or not owner.reclaimed_ms:
+        return range(0)
+    return range(owner.copy_since_ms, owner.reclaimed_ms + RESUMPTION_MS + 1)
+
+
 def _flag_losses_of_copy(losses: Sequence[OpenLoss], store: Store) -> Sequence[OpenLoss]:
     """Add a caveat to the losses that a change between two deployments can explain."""
-    owner = None
-    with suppress(ArchiveError):  # the losses must be reported even without the record
-        owner = DeploymentRecords(store).read_owner() if losses else None
-    if owner is None or not owner.reclaimed_ms:
-        return losses
+    copy_period = load_copy_period(store) if losses else range(0)
     return [
         replace(loss, description=f"{loss.description}. {COPY_CAVEAT}", may_be_of_copy=True)
-        if owner.copy_since_ms
-        <= (loss.noticed_ms or loss.time_ms)
-        <= owner.reclaimed_ms + RESUMPTION_MS
+        if (loss.noticed_ms or loss.time_ms) in copy_period
         else loss
         for loss in losses
     ]

@@ -80,6 +80,11 @@ class OpenLoss(Struct, frozen=True, kw_only=True):
     """Whether a copy of the deployment had the backup then, so that the jobs may be its own."""
 
     @property
+    def is_restored_by_default(self) -> bool:
+        """Whether a restore may select this loss without the user naming it."""
+        return self.is_certain and not self.may_be_of_copy
+
+    @property
     def cause(self) -> str:
         """The cause to display in listings."""
         return self.command or self.kind or "unknown"

@@ -24,6 +24,16 @@ class RestoreOffer(Struct, frozen=True):
     refusal: SturdisError | None = None
     """The error to raise if no loss is selected, or None for a full restore."""
 
+    @property
+    def confirmed_losses(self) -> list[OpenLoss]:
+        """The losses that are offered without a warning."""
+        return [loss for loss in self.losses if loss.is_restored_by_default]
+
+    @property
+    def doubtful_losses(self) -> list[OpenLoss]:
+        """The losses whose jobs may have run, or may belong to a copy of the deployment."""
+        return [loss for loss in self.losses if not loss.is_restored_by_default]
+
 
 def build_offer(
     status: BackupStatus, obstacle: SturdisError | None, *, is_agreed: bool
@@ -38,7 +48,8 @@ def build_offer(
     # List losses last, closest to the prompt.
     quiet_losses = status.quiet[-MAX_QUIET_LOSSES_SHOWN:]
     losses = [*quiet_losses, *status.losses, *filter(None, [status.suspected])]
-    numbers = range(len(quiet_losses) + 1, len(losses) + 1)
+    alerting_numbers = range(len(quiet_losses) + 1, len(losses) + 1)
+    numbers = [number for number in alerting_numbers if not losses[number - 1].may_be_of_copy]
     default_numbers = [number for number in numbers if losses[number - 1].is_certain]
     # After a flush, the latest restore point is empty too, so the user wants the lost jobs.
     if obstacle is None and losses and not is_agreed:
@@ -49,7 +60,7 @@ def build_offer(
         )
     error = obstacle and _no_selection_error(obstacle, status, has_losses=bool(losses))
     return RestoreOffer(
-        losses, status.quiet[:-MAX_QUIET_LOSSES_SHOWN], default_numbers or [*numbers[-1:]], error
+        losses, status.quiet[:-MAX_QUIET_LOSSES_SHOWN], default_numbers or numbers[-1:], error
     )
 
 

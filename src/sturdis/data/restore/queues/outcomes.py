@@ -168,6 +168,12 @@ class SearchResult(Struct, frozen=True, kw_only=True):
     unopened: UndecryptableRange | None = None
     """The part of the backup that was not searched because its encryption key is missing."""
 
+    @property
+    def deletion_times(self) -> list[int]:
+        """When each deletion that is being restored happened, or was noticed."""
+        noticed_times = [deletion.noticed_ms for deletion in self.accidents]
+        return [*noticed_times, *(event.time_ms for event in self.events)]
+
 
 def get_unsearched_range(
     rest: UndecryptableRange | None, wanted: RequestedPoint
