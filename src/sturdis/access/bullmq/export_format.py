@@ -174,6 +174,8 @@ class JobLine(QueueRecord, kw_only=True):
     """In a bulk deletion file, whether the job may have survived a rollback and run unrecorded."""
     was_restored: bool = False
     """In a bulk deletion file, whether the job had been restored, and may have run since."""
+    was_orphaned: bool = False
+    """In a bulk deletion file, whether the job kept its hash, and lost only its place."""
     last_id: NonNegativeInt = 0
     """In an undo file with numeric custom IDs, the queue's ID counter."""
     lock: str = ""

@@ -309,6 +309,40 @@ def test_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(backu
     assert backup_env.losses() == []
 
 
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+@pytest.mark.parametrize("has_lost_hash", [False, True])
+@pytest.mark.parametrize("sequel", ["nothing", "overwrite", "repair", "repair and run"])
+def test_job_whose_list_was_evicted_is_lost_until_it_is_requeued(backup_env, has_lost_hash, sequel):
+    call = backup_env.server.call
+    options = "{ removeOnComplete: true }"
+    backup_env.app(OLD_JOBS + build_add_script("mails", 2, options))
+    with backup_env.backed_up():
+        for suffix in ("wait", "12") if has_lost_hash else ("wait",):
+            call("EXPIRE", f"bull:mails:{suffix}", 9999)
+        evict_counter(backup_env.server)
+    backup_env.export()
+    assert backup_env.losses() == [({"mails": 2 + has_lost_hash}, False)]
+
+    if sequel == "overwrite":
+        call("SET", "bull:mails:id", 12)
+        backup_env.app(build_add_script("mails", 1, options) + build_finish_script("mails", 1))
+    elif sequel != "nothing":
+        args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
+        repair = sturdis("queues", "repair", *args, cwd=backup_env.folder)
+        assert call("LLEN", "bull:mails:wait") == 2, repair.stdout + repair.stderr
+    if sequel == "repair and run":
+        backup_env.app(build_finish_script("mails", 2))
+    backup_env.export()
+    assert bool(backup_env.losses()) == (has_lost_hash or not sequel.startswith("repair"))
+
+    restore(backup_env)
+    backup_env.export()
+    assert backup_env.losses() == []
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    waiting = backup_env.server.call("LLEN", "bull:mails:wait")
+    assert waiting == (0 if sequel == "repair and run" else 2)
+
+
 @pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
 def test_active_job_is_lost_if_its_queue_is_deleted_together_with_a_backlog(backup_env):
     backlog = build_add_script("reports", 2, "{ delay: 36e5 }")

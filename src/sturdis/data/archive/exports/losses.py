@@ -1,11 +1,13 @@
 """Checks the live server to see whether lost jobs have been restored."""
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import events, history
+from sturdis.access.bullmq import events, history, reader
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord, SchedulerLine
 from sturdis.access.bullmq.restore import stuck
 from sturdis.access.redis import keyspace
@@ -192,7 +194,7 @@ class _QueueRestoreCheck:
         # Events do not show that these jobs ran: a new job may have the ID of a lost one, and the
         # ID of an evicted job stays in its list.
         has_foreign_events = loss.kind in ("eviction", "obliterate", *SERVER_WIDE_KINDS)
-        self._since = "" if has_foreign_events else exported.before.last_event
+        self._trusts_events = bool(exported.before.last_event) and not has_foreign_events
         with server.select(now.name) as (link, queue):
             self._link = link
             self._queue = queue
@@ -202,7 +204,8 @@ class _QueueRestoreCheck:
         """Unfinished scheduler jobs, which precede their schedulers in the export file."""
         self._marks = RestoreMarkers()
         self._restored: set[tuple[bytes, int]] | None = None
-        self._ran: frozenset[bytes] = frozenset()
+        self._orphans: dict[bytes, JobLine] = {}
+        """The orphaned jobs that still have their hashes, and that no restore has marked."""
         self._had_finished = self._has_restored_job = self.lacks_one = False
         self.missing = 0
         """The number of unfinished jobs found to be missing so far."""
@@ -221,9 +224,8 @@ class _QueueRestoreCheck:
         """Return what `confirm` needs to repeat this result, or None if it cannot."""
         if (line := self._missing_line) is None:
             return None
-        if isinstance(line, JobLine):  # job data can be large
-            fields = {"timestamp": line.fields["timestamp"]}
-            line = replace(line, fields=fields, logs=(), dependencies=(), processed=())
+        if isinstance(line, JobLine):
+            line = _drop_content(line)
         with keyspace.using_database(self._link, self._queue.db):
             restored = len(self._read_history(line.file))
         return _MissingSample(line, self._exported, restored, self.missing)
@@ -234,6 +236,7 @@ class _QueueRestoreCheck:
             restored = len(self._read_history(sample.line.file))
         self._batch = [sample.line]
         self._check_batch()
+        self._check_orphans()
         self.missing = sample.missing
         return self.lacks_one and restored == sample.restored
 
@@ -254,6 +257,7 @@ class _QueueRestoreCheck:
         """Check the last batch."""
         if self._batch:
             self._check_batch()
+        self._check_orphans()
         # Retention may have removed the finished jobs again.
         if not self.lacks_one and not self.is_restored:
             with keyspace.using_database(self._link, self._queue.db):
@@ -290,6 +294,17 @@ class _QueueRestoreCheck:
             if not self._has_restored_job:
                 self._has_restored_job = len(self._find_missing_jobs(finished)) < len(finished)
 
+    def _check_orphans(self) -> None:
+        """Count the orphaned jobs that are still in no state as missing."""
+        if not self._orphans:
+            return
+        with keyspace.using_database(self._link, self._queue.db):
+            for job in chain.from_iterable(reader.scan_state_ids(self._link, self._queue, ())):
+                self._orphans.pop(job, None)
+        self.missing += len(self._orphans)
+        self.lacks_one |= bool(self._orphans)
+        self._missing_line = self._missing_line or next(iter(self._orphans.values()), None)
+
     def _iter_scheduled_jobs(
         self, schedulers: Sequence[SchedulerLine], due_times: Sequence[int | None]
     ) -> Iterator[JobLine]:
@@ -316,8 +331,12 @@ class _QueueRestoreCheck:
         jobs = [(to_bytes(line.id), to_bytes(line.fields["timestamp"])) for line in lines]
         marked = {job: (job[0], int(job[1]) if job[1].isdigit() else 0) for job in jobs}
         jobs = [job for job in jobs if marked[job] not in restored]
-        ran = self._exclude_stubs([job for job, _timestamp in jobs if job in self._ran])
+        # An orphan keeps its ID and its data, so it runs normally if a repair requeues it.
+        orphans = {to_bytes(line.id): line for line in lines if line.was_orphaned}
+        traceable = (job for job, _timestamp in jobs if self._trusts_events or job in orphans)
+        ran = self._exclude_stubs([job for job in traceable if job in self._finished_jobs])
         jobs = [job for job in jobs if job[0] not in ran]
+        unmarked_orphans = {job for job, _timestamp in jobs if job in orphans}
         staged = [job for job in jobs if marked[job] in self._marks.staged]
         for new_id in (False, True):
             keys = (self._queue.key(b"-".join(job) if new_id else job[0]) for job in jobs)
@@ -325,19 +344,30 @@ class _QueueRestoreCheck:
             jobs = [
                 job for job, timestamp in zip(jobs, timestamps, strict=True) if timestamp != job[1]
             ]
-        return [*{*staged, *jobs}]
+        missing = {*staged, *jobs}
+        for job in unmarked_orphans.difference(job for job, _timestamp in missing):
+            self._orphans[job] = _drop_content(orphans[job])
+        return [*missing]
 
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
-        """Read and cache which jobs were restored from the export or have run since."""
+        """Read and cache which jobs were restored from the export."""
         if self._restored is None:
             fields = history.read_restore_markers(self._link, self._queue, file, with_staged=True)
             self._restored = set(self._marks.read(fields.items()))
-            if since := self._since:
-                now = self._live.progress
-                entry = event_order(since)
-                is_complete = now.is_untrimmed or event_order(now.first_event) <= entry
-                if is_complete and now.last_event:
-                    self._ran = find_finished_jobs(
-                        events.read(self._link, self._queue, since, now.last_event)
-                    )
         return self._restored
+
+    @cached_property
+    def _finished_jobs(self) -> frozenset[bytes]:
+        """The jobs that have finished since the loss, if the queue has all events since then."""
+        since = self._exported.before.last_event
+        now = self._live.progress
+        is_complete = now.is_untrimmed or event_order(now.first_event) <= event_order(since)
+        if not (is_complete and now.last_event):
+            return frozenset()
+        return find_finished_jobs(events.read(self._link, self._queue, since, now.last_event))
+
+
+def _drop_content(job: JobLine) -> JobLine:
+    """Return only what identifies a job, since its data can be large."""
+    fields = {"timestamp": job.fields["timestamp"]}
+    return replace(job, fields=fields, logs=(), dependencies=(), processed=())

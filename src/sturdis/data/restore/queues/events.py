@@ -1,6 +1,7 @@
 """Reads a queue's event stream to determine what happened to jobs after an export."""
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis.access.bullmq import events as streams
 from sturdis.access.bullmq import rules
@@ -63,6 +64,17 @@ def explain_missing_job(
         may_have_run=not (has_ended or seen.is_complete or is_not_due),
     )
     return job_facts, job
+
+
+def explain_missing_orphan(
+    facts: rules.MissingJobFacts, last: LastEvent, *, is_complete: bool
+) -> rules.MissingJobFacts:
+    """Update the facts about an orphan whose hash is gone. A repair may have requeued it."""
+    if not is_complete:
+        return replace(facts, may_have_run=True)
+    if last.kind in FINISHED_STATES:
+        return replace(facts, explained="ran")
+    return replace(facts, explained="removed") if last.kind == "removed" else facts
 
 
 class QueueEventLog:

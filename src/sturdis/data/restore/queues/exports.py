@@ -475,6 +475,10 @@ class _Comparison:
 
         if self._part.record.accident:
             job_facts, latest_job = self._evaluate_deleted_job(job, last_event, verdict)
+            if job.was_orphaned and verdict in ("back", "conflict"):
+                job_facts = events.explain_missing_orphan(
+                    job_facts, last_event, is_complete=queue_events.covers_restores
+                )
         else:
             job = rules.apply_completions(job, self._iter_child_results(name, job))
             evidence = queue_events.evidence

@@ -67,6 +67,8 @@ class MissingJobGroup:
     """The serial numbers of jobs to flag with `JobLine.is_untraced`."""
     maybe_done: set[int] = field(default_factory=set)
     """The serial numbers of jobs to flag with `JobLine.was_restored`."""
+    orphaned: set[int] = field(default_factory=set)
+    """The serial numbers of jobs to flag with `JobLine.was_orphaned`."""
     lost: int = 0
     """The number of unfinished jobs that did not run or were definitely deleted."""
     restored: int = 0
@@ -86,6 +88,7 @@ class MissingJobGroup:
         self.doubts |= other.doubts
         self.untraced |= other.untraced
         self.maybe_done |= other.maybe_done
+        self.orphaned |= other.orphaned
         self.lost += other.lost
         self.restored += other.restored
         self.parents += other.parents
@@ -350,6 +353,8 @@ def _add_unfinished_job(
         return
 
     group.doubts[row.serial] = "may_have_run" if may_have_run else ""
+    if row.presence == "unplaced":
+        group.orphaned.add(row.serial)
     side = _compare_to_cutoff(row, job, entry)
     if may_have_run and side == "unknown" and not entry.is_paused:
         group.untraced.add(row.serial)

@@ -471,6 +471,7 @@ def _iter_deletion_lines(
                     doubt=group.doubts[serial] or job.doubt,
                     is_untraced=job.is_untraced or serial in group.untraced,
                     was_restored=serial in group.maybe_done,
+                    was_orphaned=serial in group.orphaned,
                 )
     for name, group in groups.items():
         # An overwrite takes no scheduler. This copy would hide an intact one in an earlier loss.
