@@ -143,3 +143,11 @@ def test_lookahead_yields_final_state_of_each_job():
         assert last == {change.id: change.state for change in merge_events(events)}
         assert sorted(change.id for change in changes if change.added) == sorted(last)
         assert not any(change.added and change.ended_without_start for change in changes)
+
+
+def test_lookahead_keeps_a_completion_that_follows_no_start():
+    events = [Event("1-0", "added", b"7", {}), Event("2-0", "completed", b"7", {})]
+    blocks = [JournalBlock("bull", "q", 0, 0, changes=merge_events([event])) for event in events]
+    (segment,) = compact_segments([JournalSegment("", 0, SegmentHeader(), blocks)])
+    changes = [change for block in segment.blocks for change in block.changes]
+    assert [change.ended_without_start for change in changes] == [False, True]

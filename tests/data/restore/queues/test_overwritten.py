@@ -246,6 +246,7 @@ COMPLETE_JOB = (
     [
         (StreamEnv, "bullmq", "worker", False, True),
         (JournalEnv, "bullmq", "worker", True, True),
+        (JournalEnv, "bullmq", "worker with a fast clock", False, True),
         (JournalEnv, "bullmq", "retention", False, True),
         pytest.param(StreamEnv, "bull", "retention", True, False, marks=BULL),
     ],
@@ -254,12 +255,15 @@ COMPLETE_JOB = (
 def test_restores_a_new_job_that_is_removed_in_place_of_an_older_job(
     backup_env, package, remover, is_interrupted, runs_without_data
 ):
-    options = "{ removeOnComplete: %s }" % ("true" if remover == "worker" else "1")
+    is_worker = remover.startswith("worker")
+    options = "{ removeOnComplete: %s }" % ("true" if is_worker else "1")
     add_job = f"await queue('mails').add('%s', {{}}, {options});"
-    active_id = 1 if remover == "worker" else 2
+    active_id = 1 if is_worker else 2
     earlier_job = add_job % "old" + build_finish_script("mails", 1) if active_id == 2 else ""
     backup_env.app(earlier_job + add_job % "old" + START_JOB, package)
     backup_env.server.call("PERSIST", f"bull:mails:{active_id}:lock")
+    if remover == "worker with a fast clock":
+        backup_env.server.call("HINCRBY", "bull:mails:1", "processedOn", HOUR_MS)
     with ExitStack() as stack:
         stack.enter_context(backup_env.backed_up())
         evict_counter(backup_env.server)
@@ -274,7 +278,7 @@ def test_restores_a_new_job_that_is_removed_in_place_of_an_older_job(
             backup_env.app(build_finish_script("mails", 1), package)
         backup_env.catch_up()
         lost_jobs = sum(jobs["mails"] for jobs, is_minor in backup_env.losses() if not is_minor)
-        assert lost_jobs == (2 if remover == "worker" else 1)
+        assert lost_jobs == (2 if is_worker else 1)
         restore(backup_env)
         backup_env.catch_up()
         assert backup_env.losses() == []

@@ -420,7 +420,14 @@ class JobTable:
         if any(gap.step > owner.step for gap in entry.gaps):  # the start may have been missed
             return False
         job = self.get_job(entry, owner.serial)
-        return bool(job and has_generated_id(job) and has_inherited(job.fields, "processedOn"))
+        if not (job and has_generated_id(job)):
+            return False
+        if has_inherited(job.fields, "processedOn"):
+            return True
+        # The two times come from different clients, so the older job can seem to have started later.
+        is_older_job = "id = ? AND is_displaced AND state = 'active'"
+        has_older_job = self.select(entry, "1", is_older_job, to_bytes(job.id)).fetchone()
+        return bool(has_older_job and "processedOn" in job.fields and not entry.is_bull)
 
     def _is_new_job(self, entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
         if identity.is_new_job(entry, change, owner):

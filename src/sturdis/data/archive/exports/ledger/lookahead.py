@@ -61,6 +61,10 @@ def _compact_block(block: JournalBlock, open_jobs: _PendingChanges) -> None:
             if not (needs_row or may_hold_job or may_be_stranded):
                 open_jobs[change.id] = [change]
         elif change.id in open_jobs:
+            # The result of an older job with this ID. See `stranded`.
+            if change.ended_without_start and open_jobs[change.id][-1].state != "active":
+                del open_jobs[change.id]
+                continue
             open_jobs[change.id].append(change)
             if change.state == "completed":
                 first, *between, _last = open_jobs.pop(change.id)
