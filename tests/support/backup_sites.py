@@ -87,6 +87,11 @@ class BackupEnv:
         assert result.returncode == bool(report["problems"])
         return report
 
+    def restore_losses(self):
+        args = ("--into", self.url, "--loss", "all", "--no-pause", "--yes")
+        result = sturdis("restore", self.address, *args)
+        assert result.returncode == 0, result.stderr
+
     def follow_advice(self, text):
         run_printed_command(re.search(r"sturdis restore .*", text)[0] + " --yes")
 

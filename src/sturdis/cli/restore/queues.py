@@ -108,8 +108,7 @@ def recover(
         path = folder / "lost.jsonl"
         with _suggest_other_databases(find_left_out):
             recovery = _find_lost_jobs(source, request, server, path)
-        if loss is None or loss.may_be_of_copy:
-            _check_for_jobs_of_copy(output, request, recovery)
+        _check_for_jobs_of_copy(output, request, recovery, loss)
         excluded_losses = find_left_out(recovery.exported_queues)
         origin = build_origin(
             source,
@@ -142,10 +141,7 @@ def recover(
         request.queues, server.address.db if server and excluded_losses else None
     )
     if not recovery.outcomes:
-        what = f"cannot tell whether anything was deleted from {names}, so nothing was restored"
-        if recovery.unopened:
-            raise ArchiveError("archive.key", what, why=str(recovery.unopened), do=ADD_KEY_HINT)
-        source.require_coverage(request, recovery, what, has_server=server is not None)
+        _require_full_search(source, request, recovery, names, has_server=server is not None)
         if loss is None:
             unreadable.require_searchable(open_backup(request.store))
     plan = JobRestorePlan(saved, saved.jobs, schedulers=saved.schedulers)
@@ -166,11 +162,26 @@ def recover(
     }
 
 
+def _require_full_search(
+    source: LostJobSource,
+    request: QueueRestoreRequest,
+    found: SearchResult,
+    queue_names: str,
+    *,
+    has_server: bool,
+) -> None:
+    """Raise `ArchiveError` if a search that found nothing may have missed a deletion."""
+    what = f"cannot tell whether anything was deleted from {queue_names}, so nothing was restored"
+    if found.unopened:
+        raise ArchiveError("archive.key", what, why=str(found.unopened), do=ADD_KEY_HINT)
+    source.require_coverage(request, found, what, has_server=has_server)
+
+
 def _check_for_jobs_of_copy(
-    output: Output, request: QueueRestoreRequest, found: SearchResult
+    output: Output, request: QueueRestoreRequest, found: SearchResult, loss: OpenLoss | None
 ) -> None:
     """Refuse jobs that may be a copy's. If the user has chosen their restore point, only warn."""
-    if not found.outcomes:
+    if not found.outcomes or (loss and not loss.may_be_of_copy):
         return
     copy_period = after_restores.load_copy_period(open_store(request.store))
     if not any(time_ms in copy_period for time_ms in found.deletion_times):

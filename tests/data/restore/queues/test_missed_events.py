@@ -12,7 +12,6 @@ from tests.support.backup_sites import (
     build_finish_script,
 )
 from tests.support.journals import JournalBackup
-from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
@@ -28,14 +27,8 @@ def backup_env(request, tmp_path):
         yield getattr(request, "param", ExportsEnv)(tmp_path, stack)
 
 
-def run_restore(backup_env):
-    args = ("--into", backup_env.url, "--loss", "all", "--no-pause", "--yes")
-    result = sturdis("restore", backup_env.address, *args)
-    assert result.returncode == 0, result.stderr
-
-
 def restore(backup_env):
-    run_restore(backup_env)
+    backup_env.restore_losses()
     backup_env.restart(backup_env.save())
 
 
@@ -143,7 +136,7 @@ def test_completed_job_stays_completed_if_a_restored_job_takes_its_id(backup_env
         backup_env.app(EMIT_EVENTS)
         trim_events(backup_env.server)
         backup_env.app(build_finish_script("mails", 5))
-        run_restore(backup_env)
+        backup_env.restore_losses()
     assert backup_env.losses() == []
 
 
@@ -181,13 +174,13 @@ def test_restored_job_that_cannot_have_run_is_restored_after_a_second_loss(backu
     with backup_env.backed_up():
         if first_loss == "drain":
             backup_env.app(DRAIN)
-            run_restore(backup_env)
+            backup_env.restore_losses()
             backup_env.app(EMIT_EVENTS)
             trim_events(backup_env.server)
         else:
             backup_env.server.call("SET", "bull:mails:id", 0)
             backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
-            run_restore(backup_env)
+            backup_env.restore_losses()
         backup_env.app(DRAIN)
     restore(backup_env)
     assert count_delayed_jobs(backup_env) == 12

@@ -43,12 +43,6 @@ def evict_counter(server):
     assert not server.call("EXISTS", "bull:mails:id")
 
 
-def restore(backup_env):
-    args = ("--into", backup_env.url, "--loss", "all", "--no-pause", "--yes")
-    result = sturdis("restore", backup_env.address, *args)
-    assert result.returncode == 0, result.stderr
-
-
 def list_old_jobs(backup_env):
     backup_env.restart(backup_env.save())
     call = backup_env.server.call
@@ -82,7 +76,7 @@ def test_restores_overwritten_jobs_but_not_removed_jobs(backup_env, package, see
         if isinstance(backup_env, StreamEnv):
             saved = backup_env.folder / "store/lost-jobs.json.zst"
             wait_until(saved.exists, "the backup process has found the loss")
-        restore(backup_env)
+        backup_env.restore_losses()
         backup_env.plant("mails", 3)
         backup_env.catch_up()
         assert backup_env.losses() == []
@@ -98,7 +92,7 @@ def test_keeps_loss_open_when_the_overwriting_job_completes(backup_env):
     backup_env.app(build_finish_script("mails", 2))
     backup_env.export()
     assert backup_env.losses() == [({"mails": 2}, False)]
-    restore(backup_env)
+    backup_env.restore_losses()
     backup_env.plant("mails", 3)
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
@@ -109,12 +103,12 @@ def test_job_that_was_restored_and_ran_before_its_loss_was_recorded_is_not_repea
     with backup_env.backed_up():
         evict_counter(backup_env.server)
         backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
-        restore(backup_env)
+        backup_env.restore_losses()
         promote = "await (await queue('mails').getJob('1')).promote();"
         backup_env.app(promote + build_finish_script("mails", 1))
         backup_env.server.call("SET", "bull:mails:id", 1)  # so that the loss stays open
         backup_env.plant("mails", 1)
-    restore(backup_env)
+    backup_env.restore_losses()
     assert list_old_jobs(backup_env) == [*range(2, 13)]
 
 
@@ -144,7 +138,7 @@ def test_restores_a_job_that_is_overwritten_just_after_an_export_has_read_it(
         backup_env.app(build_finish_script("mails", completed))
         export(previous=record)
     assert backup_env.losses() == [({"mails": 1}, False)]
-    restore(backup_env)
+    backup_env.restore_losses()
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
 
@@ -168,7 +162,7 @@ def test_restored_job_avoids_the_id_of_a_job_that_is_held_behind_a_retry(backup_
         )
         backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)  # as in a busy queue
     if may_scan:
-        restore(backup_env)
+        backup_env.restore_losses()
     else:
         backup_env.server.call("ACL", "SETUSER", "default", "-scan")
         result = sturdis("queues", "restore", backup_env.url, file, "--new-ids", "--yes")
@@ -188,7 +182,7 @@ def test_restores_overwritten_jobs_if_the_counter_was_evicted_during_a_gap(backu
         backup_env.plant("mails", 2)
         backup_env.catch_up()
         assert backup_env.losses() == [({"mails": 2}, False)]
-        restore(backup_env)
+        backup_env.restore_losses()
         backup_env.plant("mails", 3)
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
@@ -207,7 +201,7 @@ def test_restores_jobs_that_are_overwritten_after_the_counter_was_lowered(backup
         saved = backup_env.folder / "store/lost-jobs.json.zst"
         wait_until(saved.exists, "the backup process has found the low counter")
         assert backup_env.losses() == [({"mails": 2}, False)]
-        restore(backup_env)
+        backup_env.restore_losses()
         backup_env.plant("mails", 3)
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
@@ -228,7 +222,7 @@ def test_restores_a_job_that_a_held_job_overwrites_after_the_counter_was_raised(
         )
         backup_env.catch_up()
         assert backup_env.losses() == [({"mails": 1}, False)]
-        restore(backup_env)
+        backup_env.restore_losses()
     assert list_old_jobs(backup_env) == [*range(1, 13)]
 
 
@@ -279,7 +273,7 @@ def test_restores_a_new_job_that_is_removed_in_place_of_an_older_job(
         backup_env.catch_up()
         lost_jobs = sum(jobs["mails"] for jobs, is_minor in backup_env.losses() if not is_minor)
         assert lost_jobs == (2 if is_worker else 1)
-        restore(backup_env)
+        backup_env.restore_losses()
         backup_env.catch_up()
         assert backup_env.losses() == []
     backup_env.restart(backup_env.save())
@@ -339,7 +333,7 @@ def test_job_whose_list_was_evicted_is_lost_until_it_is_requeued(backup_env, has
     backup_env.export()
     assert bool(backup_env.losses()) == (has_lost_hash or not sequel.startswith("repair"))
 
-    restore(backup_env)
+    backup_env.restore_losses()
     backup_env.export()
     assert backup_env.losses() == []
     assert list_old_jobs(backup_env) == [*range(1, 13)]
@@ -460,7 +454,7 @@ def test_clean_loses_a_new_job_only_if_it_was_meant_for_the_older_job(backup_env
         backup_env.app(f"await queue('mails').clean(0, {limit}'{state}');", package)
     assert backup_env.losses() == ([] if state == "wait" else [({"mails": 1}, False)])
     if state == "completed":
-        restore(backup_env)
+        backup_env.restore_losses()
         assert backup_env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"1",)
         assert not backup_env.server.call("HEXISTS", "bull:mails:1", "finishedOn")
         assert backup_env.server.call("HEXISTS", "bull:mails:1", "data")

@@ -424,7 +424,7 @@ class JobTable:
             return False
         if has_inherited(job.fields, "processedOn"):
             return True
-        # The two times come from different clients, so the older job can seem to have started later.
+        # The times come from different clients, so the older job can seem to have started later.
         is_older_job = "id = ? AND is_displaced AND state = 'active'"
         has_older_job = self.select(entry, "1", is_older_job, to_bytes(job.id)).fetchone()
         return bool(has_older_job and "processedOn" in job.fields and not entry.is_bull)
