@@ -176,15 +176,15 @@ def _format_overview(
     offer: RestoreOffer, annotated_losses: Sequence[OpenLoss], *, is_numbered: bool = False
 ) -> str:
     """Format the headline, the table of losses, and notes on the given losses."""
-    certain_losses = offer.confirmed_losses
+    confirmed = offer.confirmed_losses
     if not offer.losses:
         headline = screen.format_headline("No lost jobs found")
-    elif not certain_losses:
+    elif not confirmed:
         headline = screen.format_headline("Redis may have lost jobs", "yellow")
-    elif any(loss.jobs is None for loss in certain_losses):
+    elif any(loss.jobs is None for loss in confirmed):
         headline = screen.format_headline("Redis has lost data that the backup contains", "red")
     else:
-        jobs = units.pluralize(sum(loss.jobs or 0 for loss in certain_losses), "unfinished job")
+        jobs = units.pluralize(sum(loss.jobs or 0 for loss in confirmed), "unfinished job")
         headline = screen.format_headline(f"Redis has lost {jobs}", "red")
     return screen.join_sections(
         headline,

@@ -187,7 +187,11 @@ def _check_for_jobs_of_copy(
     if not any(time_ms in copy_period for time_ms in found.deletion_times):
         return
     if isinstance(request.wanted, Latest):
-        raise by_loss.build_copy_error("--queue or --all-queues", "the last deletion")
+        raise by_loss.build_copy_error(
+            "--queue" if request.queues else "--all-queues",
+            "the last deletion",
+            do="to restore these jobs anyway, add --to with a time before the deletion",
+        )
     output.warning(after_restores.COPY_CAVEAT)
 
 

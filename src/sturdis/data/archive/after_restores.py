@@ -1,6 +1,6 @@
 """Add restore history, stuck jobs and outdated jobs to a backup's status."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -36,7 +36,7 @@ def add_restore_history(
 ) -> BackupStatus:
     """Add restore records to a status, rechecking stuck jobs if `server` is given."""
     status = replace(status, auto_restores=restores.list_auto_restores(store))
-    status = replace(status, losses=_flag_losses_of_copy(status.losses, store))
+    status = _flag_losses_of_copy(status, store)
     outdated = [*summarize_restarts(store, server, status.advice, use)]
     notes = (note for summary in outdated for note in summary.iter_notes())
     status = replace(status, outdated=outdated, notes=[*status.notes, *notes])
@@ -63,15 +63,23 @@ def load_copy_period(store: Store) -> range:
     return range(owner.copy_since_ms, owner.reclaimed_ms + RESUMPTION_MS + 1)
 
 
-def _flag_losses_of_copy(losses: Sequence[OpenLoss], store: Store) -> Sequence[OpenLoss]:
+def _flag_losses_of_copy(status: BackupStatus, store: Store) -> BackupStatus:
     """Add a caveat to the losses that a change between two deployments can explain."""
-    copy_period = load_copy_period(store) if losses else range(0)
-    return [
-        replace(loss, description=f"{loss.description}. {COPY_CAVEAT}", may_be_of_copy=True)
-        if (loss.noticed_ms or loss.time_ms) in copy_period
-        else loss
-        for loss in losses
-    ]
+    if not (status.losses or status.quiet or status.suspected):
+        return status
+    copy_period = load_copy_period(store)
+
+    def flag(loss: OpenLoss) -> OpenLoss:
+        if (loss.noticed_ms or loss.time_ms) not in copy_period:
+            return loss
+        return replace(loss, description=f"{loss.description}. {COPY_CAVEAT}", may_be_of_copy=True)
+
+    return replace(
+        status,
+        losses=[*map(flag, status.losses)],
+        quiet=[*map(flag, status.quiet)],
+        suspected=status.suspected and flag(status.suspected),
+    )
 
 
 def summarize_restarts(

@@ -48,16 +48,20 @@ def require_own_losses(losses: Sequence[OpenLoss], typed: Sequence[str]) -> None
     """Raise `UsageError` if only `all` has selected a loss whose jobs may be a copy's."""
     unnamed = (loss for loss in losses if not any(map(loss.has_id, typed)))
     if ids := [loss.short_id for loss in unnamed if loss.may_be_of_copy]:
-        raise build_copy_error("--loss all", units.format_list(ids, MAX_IDS_SHOWN))
+        raise build_copy_error(
+            "--loss all",
+            units.format_list(ids, MAX_IDS_SHOWN),
+            do="acknowledge the copy's losses, or pass the ID of each loss to restore",
+        )
 
 
-def build_copy_error(option: str, losses: str) -> UsageError:
+def build_copy_error(option: str, losses: str, *, do: str) -> UsageError:
     """Build the error for an option that has selected losses whose jobs may be a copy's."""
     return UsageError(
         "usage",
         f"{option} could restore another deployment's jobs, so nothing was restored",
         why=f"a copy of this deployment was using the backup at the time of {losses}",
-        do="acknowledge the copy's losses, or pass the ID of each loss to restore with --loss",
+        do=do,
     )
 
 
