@@ -59,7 +59,9 @@ def merge_events(
             is_added = change is None or change.state in TERMINAL_EVENTS
         # A restore emits no `added` event and can reuse the ID of a job that just completed.
         has_completed = change is not None and change.state == "completed"
-        if change is None or is_added or (has_completed and event.kind != "removed"):
+        # The earlier result may be another job's, which must not cast doubt on this run.
+        is_new_run = change is not None and change.ended_without_start and event.kind == "active"
+        if change is None or is_added or is_new_run or (has_completed and event.kind != "removed"):
             change = JobChange(
                 to_text(event.job), event.id, "waiting", event.id if is_added else ""
             )

@@ -71,7 +71,7 @@ def is_new_job(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
     return event_sort_key(change.added) > event_sort_key(last)
 
 
-def is_completion_of_older_job(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
+def is_completed_before_read(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
     """Return whether an older job's worker completed an ID before the ID's new job was read."""
     if entry.is_bull or change.state != "completed" or not change.ended_without_start:
         return False

@@ -367,7 +367,7 @@ class JobTable:
             # The event was applied before.
             if event_sort_key(change.event) <= event_sort_key(owner.event):
                 return
-            if identity.is_completion_of_older_job(entry, change, owner):
+            if identity.is_completed_before_read(entry, change, owner):
                 entry.completed_before_read.add(change.id)
             is_restored = owner.state == "completed" and self._may_be_restored(entry, change)
             if not is_restored and not self._is_new_job(entry, change, owner):
