@@ -18,6 +18,9 @@ OUTDATED_FILE = "outdated"
 HISTORY_TTL_SECONDS = 30 * 86_400
 """Must match the expiry in `queue.lua`."""
 
+_REQUEUED_PREFIX = "requeued "
+"""Must match `requeue_mark` in `queue.lua`."""
+
 
 def require_readable(link: RedisConnection, queue: Queue) -> None:
     """Check that the record's format is supported before a script accesses it.
@@ -73,6 +76,18 @@ def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[b
                 for job_id in (job, job + b"-" + timestamp):
                     marks.setdefault(job_id + b"@" + timestamp, []).append(mark)
     return marks
+
+
+def read_requeued_jobs(link: RedisConnection, queue: Queue, since_ms: int) -> set[tuple[str, str]]:
+    """Return the ID and timestamp of each orphan that `queues repair` has requeued since a time."""
+    with keyspace.using_database(link, queue.db):
+        (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
+    jobs = set()
+    for name, value in zip(content[::2], content[1::2], strict=True):
+        if name.startswith(_REQUEUED_PREFIX) and value.isdecimal() and int(value) >= since_ms:
+            job, _space, timestamp = name.removeprefix(_REQUEUED_PREFIX).rpartition(" ")
+            jobs.add((job, timestamp))
+    return jobs
 
 
 def record_restored_file(link: RedisConnection, queue: Queue, file: str) -> None:

@@ -101,6 +101,11 @@ local function remember(mark, what)
   write("EXPIRE", history, HISTORY_TTL_SECONDS)
 end
 
+-- This field has the time at which a repair requeued an orphan, which a restore must then not repeat.
+local function requeue_mark(id)
+  return "requeued " .. id .. " " .. (call("HGET", base .. id, "timestamp") or "")
+end
+
 local function emit_event(...)
   if is_bullmq then write("XADD", events, "MAXLEN", "~", settings[3] or 10000, "*", "event", ...) end
 end

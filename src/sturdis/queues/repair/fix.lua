@@ -143,6 +143,7 @@ function fixes.requeue(id, stamp, details)
     local was_due = details[1] == "waiting" and not is_ambiguous or details[1] == "active"
     enqueue(id, due or was_due and 0 or estimate_due(base .. id), push)
   end
+  remember(requeue_mark(id), now)
   return true
 end
 

@@ -309,7 +309,7 @@ def test_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(backu
 
 @pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
 @pytest.mark.parametrize("has_lost_hash", [False, True])
-@pytest.mark.parametrize("sequel", ["nothing", "overwrite", "repair", "repair and run"])
+@pytest.mark.parametrize("sequel", ["nothing", "overwrite", "repair", "repair and undo", "run"])
 def test_job_whose_list_was_evicted_is_lost_until_it_is_requeued(backup_env, has_lost_hash, sequel):
     call = backup_env.server.call
     options = "{ removeOnComplete: true }"
@@ -321,24 +321,46 @@ def test_job_whose_list_was_evicted_is_lost_until_it_is_requeued(backup_env, has
     backup_env.export()
     assert backup_env.losses() == [({"mails": 2 + has_lost_hash}, False)]
 
-    if sequel == "overwrite":
-        call("SET", "bull:mails:id", 12)
-        backup_env.app(build_add_script("mails", 1, options) + build_finish_script("mails", 1))
-    elif sequel != "nothing":
+    if sequel in ("repair", "repair and undo", "run"):
         args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
         repair = sturdis("queues", "repair", *args, cwd=backup_env.folder)
         assert call("LLEN", "bull:mails:wait") == 2, repair.stdout + repair.stderr
-    if sequel == "repair and run":
+    if sequel == "repair and undo":
+        (file,) = backup_env.folder.glob("queues-repair-*.jsonl")
+        sturdis("queues", "restore", backup_env.url, str(file), "--yes")
+        assert not call("EXISTS", "bull:mails:wait")
+    if sequel in ("overwrite", "repair and undo"):
+        call("SET", "bull:mails:id", 12)
+        backup_env.app(build_add_script("mails", 1, options))
+        call("DEL", "bull:mails:events")  # which hides that the next events are a new job's
+        backup_env.app(build_finish_script("mails", 1))
+    if sequel == "run":
         backup_env.app(build_finish_script("mails", 2))
+        call("XTRIM", "bull:mails:events", "MAXLEN", 1)
     backup_env.export()
-    assert bool(backup_env.losses()) == (has_lost_hash or not sequel.startswith("repair"))
+    assert bool(backup_env.losses()) == (has_lost_hash or sequel not in ("repair", "run"))
 
     backup_env.restore_losses()
     backup_env.export()
     assert backup_env.losses() == []
     assert list_old_jobs(backup_env) == [*range(1, 13)]
-    waiting = backup_env.server.call("LLEN", "bull:mails:wait")
-    assert waiting == (0 if sequel == "repair and run" else 2)
+    assert backup_env.server.call("LLEN", "bull:mails:wait") == (0 if sequel == "run" else 2)
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_new_job_that_runs_after_the_older_job_has_failed_is_not_repeated(backup_env):
+    add_job = "await queue('mails').add('%s', {}, { removeOnComplete: true });"
+    fail_job = "await (await queue('mails').getJob('1')).moveToFailed(Error(), 'token', false);"
+    backup_env.app(add_job % "old" + START_JOB)
+    backup_env.server.call("PERSIST", "bull:mails:1:lock")
+    with backup_env.backed_up():
+        evict_counter(backup_env.server)
+        backup_env.app(add_job % "new")
+    backup_env.app(fail_job + build_finish_script("mails", 1))
+    with backup_env.backed_up():
+        pass
+    backup_env.restore_losses()
+    assert backup_env.server.call("LLEN", "bull:mails:wait") == 0
 
 
 @pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)

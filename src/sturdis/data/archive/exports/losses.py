@@ -1,6 +1,6 @@
 """Checks the live server to see whether lost jobs have been restored."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
@@ -36,6 +36,9 @@ from sturdis.model.bullmq.text import to_bytes
 BATCH_SIZE = 500
 
 MAX_REMEMBERED_QUEUES = 5000
+
+_JobIdentity = tuple[bytes, bytes]
+"""A job's ID and timestamp."""
 
 
 class _MissingSample(NamedTuple):
@@ -190,6 +193,7 @@ class _QueueRestoreCheck:
         self._exported = exported
         self._missing_line: JobLine | SchedulerLine | None = None
         self._file = loss.file
+        self._noticed_ms = loss.noticed_ms
         self._is_eviction = loss.kind == "eviction"
         # Events do not show that these jobs ran: a new job may have the ID of a lost one, and the
         # ID of an evicted job stays in its list.
@@ -277,7 +281,13 @@ class _QueueRestoreCheck:
         with keyspace.using_database(link, queue.db):
             due_times = stuck.read_due_times(link, queue, schedulers)
             unfinished += self._iter_scheduled_jobs(schedulers, due_times)
-            missing_jobs = self._find_missing_jobs(unfinished)
+            unsettled = self._drop_settled_jobs(unfinished)
+            missing_jobs = self._find_missing_jobs(unsettled)
+            self._orphans |= {
+                job: _drop_content(line)
+                for (job, timestamp), line in unsettled.items()
+                if line.was_orphaned and (job, timestamp) not in missing_jobs
+            }
             self.missing += due_times.count(None) + len(missing_jobs)
             missing_ids = {job for job, _timestamp in missing_jobs}
             missing_lines: list[JobLine | SchedulerLine] = [
@@ -292,7 +302,8 @@ class _QueueRestoreCheck:
             self._had_finished |= bool(finished)
             self._has_restored_job |= bool(unfinished)
             if not self._has_restored_job:
-                self._has_restored_job = len(self._find_missing_jobs(finished)) < len(finished)
+                missing_finished = self._find_missing_jobs(self._drop_settled_jobs(finished))
+                self._has_restored_job = len(missing_finished) < len(finished)
 
     def _check_orphans(self) -> None:
         """Count the orphaned jobs that are still in no state as missing."""
@@ -301,6 +312,8 @@ class _QueueRestoreCheck:
         with keyspace.using_database(self._link, self._queue.db):
             for job in chain.from_iterable(reader.scan_state_ids(self._link, self._queue, ())):
                 self._orphans.pop(job, None)
+                if not self._orphans:
+                    break
         self.missing += len(self._orphans)
         self.lacks_one |= bool(self._orphans)
         self._missing_line = self._missing_line or next(iter(self._orphans.values()), None)
@@ -324,30 +337,32 @@ class _QueueRestoreCheck:
         hashes = zip(jobs, execute_pipeline(self._link, fields), strict=True)
         return {job for job, values in hashes if not is_stub(values)}
 
-    def _find_missing_jobs(self, lines: Sequence[JobLine]) -> list[tuple[bytes, bytes]]:
-        if not lines:
-            return []
-        restored = self._read_history(lines[0].file)
-        jobs = [(to_bytes(line.id), to_bytes(line.fields["timestamp"])) for line in lines]
-        marked = {job: (job[0], int(job[1]) if job[1].isdigit() else 0) for job in jobs}
-        jobs = [job for job in jobs if marked[job] not in restored]
-        # An orphan keeps its ID and its data, so it runs normally if a repair requeues it.
-        orphans = {to_bytes(line.id): line for line in lines if line.was_orphaned}
-        traceable = (job for job, _timestamp in jobs if self._trusts_events or job in orphans)
+    def _drop_settled_jobs(self, lines: Sequence[JobLine]) -> dict[_JobIdentity, JobLine]:
+        """Return the jobs that are not known to be restored or requeued, or to have run."""
+        restored = self._read_history(lines[0].file) if lines else set()
+        jobs = {
+            job: line
+            for line in lines
+            if _to_marker_key(job := _identify(line)) not in restored
+            and not (line.was_orphaned and (line.id, line.fields["timestamp"]) in self._requeued)
+        }
+        # An orphan keeps its ID and its data, so it runs normally once it is back in its queue.
+        traceable = (
+            job
+            for (job, _timestamp), line in jobs.items()
+            if self._trusts_events or line.was_orphaned
+        )
         ran = self._exclude_stubs([job for job in traceable if job in self._finished_jobs])
-        jobs = [job for job in jobs if job[0] not in ran]
-        unmarked_orphans = {job for job, _timestamp in jobs if job in orphans}
-        staged = [job for job in jobs if marked[job] in self._marks.staged]
-        for new_id in (False, True):
-            keys = (self._queue.key(b"-".join(job) if new_id else job[0]) for job in jobs)
-            timestamps = execute_pipeline(self._link, [("HGET", key, "timestamp") for key in keys])
-            jobs = [
-                job for job, timestamp in zip(jobs, timestamps, strict=True) if timestamp != job[1]
-            ]
-        missing = {*staged, *jobs}
-        for job in unmarked_orphans.difference(job for job, _timestamp in missing):
-            self._orphans[job] = _drop_content(orphans[job])
-        return [*missing]
+        return {job: line for job, line in jobs.items() if job[0] not in ran}
+
+    def _find_missing_jobs(self, jobs: Collection[_JobIdentity]) -> set[_JobIdentity]:
+        """Return the jobs that have no hash, or that a restore has only staged."""
+        missing = [*jobs]
+        for new_id in (False, True) if jobs else ():
+            keys = (self._queue.key(b"-".join(job) if new_id else job[0]) for job in missing)
+            stored = execute_pipeline(self._link, [("HGET", key, "timestamp") for key in keys])
+            missing = [job for job, found in zip(missing, stored, strict=True) if found != job[1]]
+        return {*missing, *(job for job in jobs if _to_marker_key(job) in self._marks.staged)}
 
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
         """Read and cache which jobs were restored from the export."""
@@ -357,14 +372,29 @@ class _QueueRestoreCheck:
         return self._restored
 
     @cached_property
+    def _requeued(self) -> set[tuple[str, str]]:
+        return history.read_requeued_jobs(self._link, self._queue, self._noticed_ms)
+
+    @cached_property
     def _finished_jobs(self) -> frozenset[bytes]:
         """The jobs that have finished since the loss, if the queue has all events since then."""
         since = self._exported.before.last_event
         now = self._live.progress
-        is_complete = now.is_untrimmed or event_order(now.first_event) <= event_order(since)
-        if not (is_complete and now.last_event):
+        # After an eviction, a stream without trimmed events may have been deleted and recreated.
+        is_untrimmed = self._trusts_events and now.is_untrimmed
+        is_complete = is_untrimmed or event_order(now.first_event) <= event_order(since)
+        if not (is_complete and since and now.last_event):
             return frozenset()
         return find_finished_jobs(events.read(self._link, self._queue, since, now.last_event))
+
+
+def _identify(job: JobLine) -> _JobIdentity:
+    return to_bytes(job.id), to_bytes(job.fields["timestamp"])
+
+
+def _to_marker_key(job: _JobIdentity) -> tuple[bytes, int]:
+    job_id, timestamp = job
+    return job_id, int(timestamp) if timestamp.isdigit() else 0
 
 
 def _drop_content(job: JobLine) -> JobLine:

@@ -67,13 +67,14 @@ def explain_missing_job(
 
 
 def explain_missing_orphan(
-    facts: rules.MissingJobFacts, last: LastEvent, *, is_complete: bool
+    facts: rules.MissingJobFacts, last: LastEvent, seen: EventCoverage, *, was_requeued: bool
 ) -> rules.MissingJobFacts:
-    """Update the facts about an orphan whose hash is gone. A repair may have requeued it."""
-    if not is_complete:
-        return replace(facts, may_have_run=True)
-    if last.kind in FINISHED_STATES:
+    """Update the facts about an orphan whose hash is gone too. It may have been requeued."""
+    if was_requeued or (seen.is_complete and last.kind in FINISHED_STATES):
         return replace(facts, explained="ran")
+    # Without all events, those with its ID may belong to a newer job.
+    if not seen.is_complete:
+        return replace(facts, may_have_run=True)
     return replace(facts, explained="removed") if last.kind == "removed" else facts
 
 

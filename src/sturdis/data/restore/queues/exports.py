@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import restore_file, rules
+from sturdis.access.bullmq import history, restore_file, rules
 from sturdis.access.bullmq.export_file import TMPDIR_ADVICE, ExportFile
 from sturdis.access.bullmq.export_format import (
     LIST_STATES,
@@ -253,6 +253,7 @@ class _Comparison:
         self._custom_bull_jobs: dict[tuple[Queue, str], int] = {}
         """The earliest time at which each Bull job with a custom ID can have been added again."""
         self._bull_reruns: set[tuple[Queue, str]] = set()
+        self._requeued: dict[Queue, set[tuple[str, str]]] = {}
         self._held_back: list[JobLine] = []
         self._has_verdicts = False
         self._file = ""
@@ -476,8 +477,9 @@ class _Comparison:
         if self._part.record.accident:
             job_facts, latest_job = self._evaluate_deleted_job(job, last_event, verdict)
             if job.was_orphaned and verdict in ("back", "conflict"):
+                was_requeued = self._was_requeued(name, job)
                 job_facts = events.explain_missing_orphan(
-                    job_facts, last_event, is_complete=queue_events.covers_restores
+                    job_facts, last_event, queue_events.evidence, was_requeued=was_requeued
                 )
         else:
             job = rules.apply_completions(job, self._iter_child_results(name, job))
@@ -496,6 +498,16 @@ class _Comparison:
         if verdict == "before":
             job_facts = self._evaluate_restored_job(queue_events, job, job_facts)
         return job_facts, latest_job
+
+    def _was_requeued(self, name: Queue, orphan: JobLine) -> bool:
+        """Return whether a repair has put an orphan back into its queue since the loss."""
+        if name not in self._requeued:
+            deletion = self._part.record.accident
+            queue = self._outcomes[name].queue
+            self._requeued[name] = history.read_requeued_jobs(
+                self._masters.get_connection(queue), queue, deletion.noticed_ms if deletion else 0
+            )
+        return (orphan.id, orphan.fields["timestamp"]) in self._requeued[name]
 
     def _evaluate_deleted_job(
         self, job: JobLine, last_event: events.LastEvent, verdict: str
