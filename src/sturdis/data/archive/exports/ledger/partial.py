@@ -91,6 +91,14 @@ def count_missing(table: JobTable, entry: QueueEntry) -> int:
     return int(table.select(entry, "count(*)", condition).fetchone()[0])
 
 
+def count_missing_lists(table: JobTable, entry: QueueEntry) -> int:
+    """Return how many lists and sets are gone, judging by the jobs that have lost their place."""
+    # Which key holds a waiting job depends on the version, a pause and the job's priority.
+    key = "CASE WHEN state IN ('paused', 'prioritized') THEN 'waiting' ELSE state END"
+    condition = f"presence = 'unplaced' AND state NOT IN {TERMINAL_STATES}"
+    return int(table.select(entry, f"count(DISTINCT {key})", condition).fetchone()[0])
+
+
 def mark_childless_parents(
     table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
 ) -> int:

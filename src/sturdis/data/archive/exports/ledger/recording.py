@@ -323,6 +323,7 @@ def _mark_evicted_jobs(table: JobTable, server: PairedServer, evictions: int) ->
             partial.exclude_completed_orphans(table, entry, link, queue)
             traceless[name] = partial.mark_stub_jobs(table, entry, link, queue)
             unexplained -= partial.count_missing(table, entry)
+            unexplained -= partial.count_missing_lists(table, entry)
             unexplained -= partial.mark_childless_parents(table, entry, link, queue)
     # Jobs that left no hash are suspect only if the known missing jobs do not cover all evictions.
     may_evict_jobs = unexplained > 0 and live.may_any_master_evict_jobs(server.masters)
