@@ -35,11 +35,15 @@ def backup_env(request, tmp_path):
         yield request.param(tmp_path, stack)
 
 
-def evict_counter(server):
-    server.call("EXPIRE", "bull:mails:id", 9999)
+def evict_expiring_keys(server):
     server.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
     limits = [("CONFIG", "SET", "maxmemory", limit) for limit in (1, 0)]
     server.call_all([limits[0], ("PING",), limits[1]])
+
+
+def evict_counter(server):
+    server.call("EXPIRE", "bull:mails:id", 9999)
+    evict_expiring_keys(server)
     assert not server.call("EXISTS", "bull:mails:id")
 
 
@@ -345,6 +349,32 @@ def test_job_whose_list_was_evicted_is_lost_until_it_is_requeued(backup_env, has
     assert backup_env.losses() == []
     assert list_old_jobs(backup_env) == [*range(1, 13)]
     assert backup_env.server.call("LLEN", "bull:mails:wait") == (0 if sequel == "run" else 2)
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_evicted_list_casts_no_doubt_on_jobs_that_complete_later(backup_env):
+    call = backup_env.server.call
+    backup_env.app(OLD_JOBS + build_add_script("mails", 3, "{ removeOnComplete: true }"))
+    with backup_env.backed_up():
+        call("EXPIRE", "bull:mails:delayed", 9999)
+        evict_expiring_keys(backup_env.server)
+        call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        backup_env.app(build_finish_script("mails", 3))
+    assert backup_env.losses() == [({"mails": 12}, False)]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_status_mentions_orphans_that_remain_after_an_eviction_is_restored(backup_env):
+    backup_env.app(OLD_JOBS)
+    with backup_env.backed_up():
+        backup_env.server.call("EXPIRE", "bull:mails:delayed", 9999)
+        evict_expiring_keys(backup_env.server)
+    backup_env.restore_losses()
+    backup_env.export()
+    assert not any("in no state" in note for note in backup_env.status()["notes"])
+    backup_env.server.call("ZREM", "bull:mails:delayed", 1)
+    backup_env.export()
+    assert any("1 job of bull:mails in no state" in note for note in backup_env.status()["notes"])
 
 
 @pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)

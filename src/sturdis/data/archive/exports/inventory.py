@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager, suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.access.bullmq.export_format import ORPHANED
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.data.archive import lease, segments
@@ -255,7 +256,8 @@ def check_status(
     problems = [str(fault) for fault in faults]
     major_losses = (loss for loss in open_losses if loss.is_major)
     problems += (describe_loss(loss, store, hints.target, hints.options) for loss in major_losses)
-    notes = (*comparison.notes, *_describe_recent_gaps((*record.missed, *comparison.missed)))
+    gap_notes = _describe_recent_gaps((*record.missed, *comparison.missed))
+    notes = (*comparison.notes, *gap_notes, *_describe_remaining_orphans(record))
     return ExportBackupStatus(
         newest=record,
         proof=restore_test,
@@ -335,6 +337,18 @@ def _iter_failure_faults(
         yield BackupFault(
             "unproven", f"the last restore test failed: {restore_test.differences[0]}"
         )
+
+
+def _describe_remaining_orphans(newest: ExportRecord) -> Iterator[str]:
+    """Describe the orphans in restored queues. Older versions counted an orphan as restored."""
+    restored = {name for loss in newest.losses if loss.kind == "eviction" for name in loss.back}
+    for state in newest.queues:
+        if state.name in restored and (orphans := state.counts.get(ORPHANED)):
+            jobs = units.pluralize(orphans, "job")
+            yield (
+                f"after the eviction, the last export still found {jobs} of {state.name} in no "
+                "state. To see whether any has yet to run, use `queues check`"
+            )
 
 
 def _describe_recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:

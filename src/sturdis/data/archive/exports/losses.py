@@ -15,7 +15,7 @@ from sturdis.access.redis.client import execute_pipeline
 from sturdis.data.archive import losses
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.ledger.partial import find_childless_parents, is_stub
-from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS
+from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS, may_leave_orphans
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import (
     ExportListing,
@@ -194,6 +194,7 @@ class _QueueRestoreCheck:
         self._missing_line: JobLine | SchedulerLine | None = None
         self._file = loss.file
         self._noticed_ms = loss.noticed_ms
+        self._may_have_orphans = may_leave_orphans(loss.kind)
         self._is_eviction = loss.kind == "eviction"
         # Events do not show that these jobs ran: a new job may have the ID of a lost one, and the
         # ID of an evicted job stays in its list.
@@ -344,7 +345,7 @@ class _QueueRestoreCheck:
             job: line
             for line in lines
             if _to_marker_key(job := _identify(line)) not in restored
-            and not (line.was_orphaned and (line.id, line.fields["timestamp"]) in self._requeued)
+            and (line.id, line.fields["timestamp"]) not in self._requeued
         }
         # An orphan keeps its ID and its data, so it runs normally once it is back in its queue.
         traceable = (
@@ -373,6 +374,8 @@ class _QueueRestoreCheck:
 
     @cached_property
     def _requeued(self) -> set[tuple[str, str]]:
+        if not self._may_have_orphans:
+            return set()
         return history.read_requeued_jobs(self._link, self._queue, self._noticed_ms)
 
     @cached_property

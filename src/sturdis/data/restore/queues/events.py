@@ -67,14 +67,14 @@ def explain_missing_job(
 
 
 def explain_missing_orphan(
-    facts: rules.MissingJobFacts, last: LastEvent, seen: EventCoverage, *, was_requeued: bool
+    facts: rules.MissingJobFacts, last: LastEvent, seen: EventCoverage
 ) -> rules.MissingJobFacts:
     """Update the facts about an orphan whose hash is gone too. It may have been requeued."""
-    if was_requeued or (seen.is_complete and last.kind in FINISHED_STATES):
-        return replace(facts, explained="ran")
     # Without all events, those with its ID may belong to a newer job.
     if not seen.is_complete:
         return replace(facts, may_have_run=True)
+    if last.kind in FINISHED_STATES:
+        return replace(facts, explained="ran")
     return replace(facts, explained="removed") if last.kind == "removed" else facts
 
 

@@ -40,7 +40,7 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS
+from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS, may_leave_orphans
 from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.stores.store import Store
@@ -476,10 +476,12 @@ class _Comparison:
 
         if self._part.record.accident:
             job_facts, latest_job = self._evaluate_deleted_job(job, last_event, verdict)
-            if job.was_orphaned and verdict in ("back", "conflict"):
-                was_requeued = self._was_requeued(name, job)
+            is_gone = verdict in ("back", "conflict")
+            if is_gone and self._was_requeued(name, job):
+                job_facts = replace(job_facts, explained="ran")
+            elif is_gone and job.was_orphaned:
                 job_facts = events.explain_missing_orphan(
-                    job_facts, last_event, queue_events.evidence, was_requeued=was_requeued
+                    job_facts, last_event, queue_events.evidence
                 )
         else:
             job = rules.apply_completions(job, self._iter_child_results(name, job))
@@ -499,15 +501,16 @@ class _Comparison:
             job_facts = self._evaluate_restored_job(queue_events, job, job_facts)
         return job_facts, latest_job
 
-    def _was_requeued(self, name: Queue, orphan: JobLine) -> bool:
-        """Return whether a repair has put an orphan back into its queue since the loss."""
+    def _was_requeued(self, name: Queue, job: JobLine) -> bool:
+        """Return whether a repair has put a job back into its queue since the loss."""
+        deletion = self._part.record.accident
+        if not (deletion and may_leave_orphans(deletion.kind)):
+            return False
         if name not in self._requeued:
-            deletion = self._part.record.accident
             queue = self._outcomes[name].queue
-            self._requeued[name] = history.read_requeued_jobs(
-                self._masters.get_connection(queue), queue, deletion.noticed_ms if deletion else 0
-            )
-        return (orphan.id, orphan.fields["timestamp"]) in self._requeued[name]
+            link = self._masters.get_connection(queue)
+            self._requeued[name] = history.read_requeued_jobs(link, queue, deletion.noticed_ms)
+        return (job.id, job.fields["timestamp"]) in self._requeued[name]
 
     def _evaluate_deleted_job(
         self, job: JobLine, last_event: events.LastEvent, verdict: str

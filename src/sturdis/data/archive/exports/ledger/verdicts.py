@@ -216,3 +216,8 @@ def classify_reset(
     if flushes == 0:
         return "obliterate"
     return "flush"
+
+
+def may_leave_orphans(kind: str) -> bool:
+    """Return whether a kind of deletion can take a job's place and leave its hash."""
+    return kind in ("eviction", "drain", "del")
