@@ -11,7 +11,8 @@ pytestmark = [pytest.mark.pure, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(
-    ("application", "seed"), [("shop", 11), ("assistant", 11), ("bookings", 11)]
+    ("application", "seed"),
+    [pytest.param("shop", 11, marks=pytest.mark.thorough), ("assistant", 11), ("bookings", 11)],
 )
 def test_first_week_reports_incidents_with_few_false_alerts(application, seed):
     score = trial(application, seed, weeks=1)
