@@ -48,10 +48,8 @@ def read_restore_markers(
     Raises:
         RefusedError: The user lacks permission to read the history key.
     """
-    (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
-    items = [*map(to_bytes, content)]
+    fields = {to_bytes(name): to_bytes(value) for name, value in _read_fields(link, queue)}
     suffix = b"@" + to_bytes(file)
-    fields = dict(zip(items[::2], items[1::2], strict=True))
 
     def is_staged(value: bytes) -> bool:
         state, _space, token = value.partition(b" ")
@@ -66,10 +64,10 @@ def read_restore_markers(
 
 def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[bytes]]:
     """Return the marks of jobs that a restore may not have listed yet, by `ID@TIMESTAMP`."""
-    (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
     marks: dict[bytes, list[bytes]] = {}
-    for mark, progress in zip(map(to_bytes, content[::2]), content[1::2], strict=True):
+    for name, progress in _read_fields(link, queue):
         if progress.startswith(("staged", "merging ")):
+            mark = to_bytes(name)
             # The file ID at the end is optional, and the job may be renamed to `ID-TIMESTAMP`.
             for identity in (mark, mark.rpartition(b"@")[0]):
                 job, _at, timestamp = identity.rpartition(b"@")
@@ -81,13 +79,18 @@ def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[b
 def read_requeued_jobs(link: RedisConnection, queue: Queue, since_ms: int) -> set[tuple[str, str]]:
     """Return the ID and timestamp of each orphan that `queues repair` has requeued since a time."""
     with keyspace.using_database(link, queue.db):
-        (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
+        fields = _read_fields(link, queue)
     jobs = set()
-    for name, value in zip(content[::2], content[1::2], strict=True):
+    for name, value in fields:
         if name.startswith(_REQUEUED_PREFIX) and value.isdecimal() and int(value) >= since_ms:
             job, _space, timestamp = name.removeprefix(_REQUEUED_PREFIX).rpartition(" ")
             jobs.add((job, timestamp))
     return jobs
+
+
+def _read_fields(link: RedisConnection, queue: Queue) -> list[tuple[str, str]]:
+    (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
+    return [*zip(content[::2], content[1::2], strict=True)]
 
 
 def record_restored_file(link: RedisConnection, queue: Queue, file: str) -> None:
