@@ -260,7 +260,11 @@ def apply_child_results(parent: JobLine, results: Mapping[str, str], time_ms: in
         return parent
     waiting = [child for child in parent.dependencies if child not in results]
     processed = [*parent.processed, *(item for pair in results.items() for item in pair)]
-    parent = replace(parent, dependencies=waiting, processed=processed)
-    if waiting or parent.state != "waiting-children":
+    return release_if_ready(replace(parent, dependencies=waiting, processed=processed), time_ms)
+
+
+def release_if_ready(parent: JobLine, time_ms: int) -> JobLine:
+    """Release a parent that has no pending child left. All of its children must have been known."""
+    if parent.dependencies or parent.state != "waiting-children":
         return parent
     return _enqueue(parent, time_ms)

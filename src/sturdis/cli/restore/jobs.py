@@ -358,8 +358,8 @@ def _describe_special_cases(plan: JobRestorePlan, origin: RestoreOrigin) -> Iter
     if parents := plan.parents_gone_on:
         parent_list = units.format_list([*map(units.make_printable, parents)], MAX_IDS_SHOWN)
         yield (
-            f"{pluralize(len(parents), 'parent')} ({parent_list}) already ran or disappeared. "
-            "The children will be restored, but no parent is waiting for their results."
+            f"{pluralize(len(parents), 'parent')} ({parent_list}) already ran, disappeared or "
+            "got stuck. The children will be restored, but no parent is waiting for their results."
         )
 
 
@@ -432,8 +432,8 @@ def _iter_warnings(result: JobRestoreResult) -> Iterator[str]:
     if missing_parents := len(result.parents_gone_on):
         parents = pluralize(missing_parents, "parent")
         yield (
-            f"no parent is waiting for some restored children: {parents} already ran or "
-            "disappeared."
+            f"no parent is waiting for some restored children: {parents} already ran, "
+            "disappeared or got stuck."
         )
     yield from (
         units.truncate(escape_unprintable(line), 200) for line in result.not_undone[:MAX_IDS_SHOWN]

@@ -1,4 +1,4 @@
-"""Find parent jobs left stuck after a repair failed or deleted their children."""
+"""Find parent jobs left stuck after a repair requeued them, or failed or deleted their children."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -19,7 +19,7 @@ from sturdis.queues.repair.run import RepairStepResult
 def find_stuck_parents(
     checked: CheckSession, outcomes: Sequence[RepairStepResult]
 ) -> Iterator[QueueProblem]:
-    """Yield the current problems of parents whose children the repair failed or deleted."""
+    """Yield the current problems of the parents that the repair has affected."""
     for db in {outcome.step.problem.queue.db for outcome in outcomes if outcome.parents}:
         owners = layout.KeyOwnerIndex(queue for queue in checked.known if queue.db == db)
         keys = {

@@ -132,7 +132,10 @@ function fixes.requeue(id, stamp, details)
   for index = 2, #details do write("HSET", history, details[index], "restored") end
   local due = tonumber(details[1])
   local is_released = (due or details[1] == "waiting") and may_be_released(base .. id)
-  if not is_released and call("SCARD", base .. id .. ":dependencies") > 0 then
+  -- Nothing shows that this parent's children have finished, so its set of children was deleted too.
+  local is_childless = details[1] == "waiting-children"
+    and call("EXISTS", base .. id .. ":processed", base .. id .. ":failed", base .. id .. ":unsuccessful") == 0
+  if is_childless or not is_released and call("SCARD", base .. id .. ":dependencies") > 0 then
     mark(id)
     enter("waiting-children", now, id)
   else

@@ -61,7 +61,7 @@ class RepairStepResult(Struct):
     export: Path | None = None
     """The file to which a deleted queue was exported."""
     parents: set[bytes] = field(default_factory=set)
-    """The parent keys of the jobs that this step tried to fail or delete."""
+    """The keys of the parents that this step may have left stuck."""
 
     @property
     def skipped(self) -> int:
@@ -209,6 +209,12 @@ class _Fixer(Struct, frozen=True):
                 ]
                 parents.update(
                     key for key in execute_pipeline(self.link, commands) if isinstance(key, bytes)
+                )
+            if action == "requeue":
+                parents.update(
+                    self.queue.key(finding.name)
+                    for finding in batch
+                    if self.due_times.get(finding.name) in (None, "waiting-children")
                 )
             if batch and action == "drop":
                 yield self._drop(batch)

@@ -34,6 +34,11 @@ local function is_stub(id)
   return (live[5] or live[6] or live[7] or live[8] or live[9] or live[10] or live[11]) ~= false
 end
 
+-- A parent whose set of children was deleted is never released, since no child finds itself in it.
+local function is_childless(prefix, id)
+  return call("ZSCORE", prefix .. "waiting-children", id) and call("EXISTS", prefix .. id .. ":dependencies") == 0
+end
+
 -- In the history, a job that would run is `restored`, or on its way deep into the wait list: `staged`
 -- (it has its hash), then `merging TOKEN` (it is in the new list of merge.lua). That list
 -- replaces the old one in the same step that records TOKEN, which restores all its jobs at once.

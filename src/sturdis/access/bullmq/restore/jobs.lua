@@ -95,11 +95,6 @@ local function is_held(id)
   return held_ids[id]
 end
 
--- A parent whose set of children was deleted is never released, since no child finds itself in it.
-local function is_childless(id)
-  return call("ZSCORE", base .. "waiting-children", id) and call("EXISTS", base .. id .. ":dependencies") == 0
-end
-
 local taken = {}
 local function classify(job)
   local id, seen = job.id, job.seen
@@ -110,7 +105,7 @@ local function classify(job)
       local has_moved_on = call("HEXISTS", base .. id, "repairedOn") == 1 and not stamp_of(id)
       return has_moved_on and "present" or "staged"
     end
-    if (is_plan or job.stamp == "childless") and is_childless(id) then return "childless" end
+    if (is_plan or job.stamp == "childless") and is_childless(base, id) then return "childless" end
     if job.stamp == "spent" and call("HEXISTS", base .. id, "finishedOn") == 1 then return "stub" end
     local stamp = (is_plan or job.stamp ~= "") and stamp_of(id)
     if not stamp then return "present" end
@@ -297,7 +292,7 @@ end
 local function write_keys(job, keys)
   local hash = base .. job.id
   if job.fields then return write_all("HSET", hash, job.fields) end
-  local outcomes = not job.is_new and {}  -- such a parent may have no child left to wait for
+  local outcomes  -- stays nil if no pending child was saved, since the children are then unknown
   for _, key in ipairs(keys) do  -- remnants of the job would double its log
     if job.is_new and key.name ~= "" and key_types[key.name] then write("DEL", hash .. key.name) end
   end
@@ -335,7 +330,6 @@ local function adopt(job, fields)
   for at = fields.first, job.part == "failed" and fields.last or 0, 2 do
     if ARGV[at] == "failedReason" or ARGV[at] == "finishedOn" then write("HSETNX", hash, ARGV[at], ARGV[at + 1]) end
   end
-  return call("EXISTS", hash .. ":dependencies") == 0
 end
 
 -- Reads the next job's keys from ARGV. Also returns whether an unrelated key uses one of their names.
@@ -455,7 +449,8 @@ local function restore(job)
   end
   if job.is_new and job.deduplication ~= "" then drop_held_copy(job, keys[1]) end
   if job.part == "failed" then release_key(job) end
-  local is_released = verdict == "unplaced" and adopt(job, keys[1])
+  if verdict == "unplaced" then adopt(job, keys[1]) end
+  local is_released = false
   if needs_keys then
     is_released = write_keys(job, keys)
   elseif job.part == "waiting-children" then

@@ -96,7 +96,7 @@ class JobRestorePlan(Struct):
     uncertain: list[Conflict] = field(default_factory=list)
     """Jobs that are unexpectedly missing, although the file records them as not removed."""
     parents_gone_on: list[str] = field(default_factory=list)
-    """The keys of parents that have run or are gone, and will not wait for restored children."""
+    """The keys of parents that have run, are gone or are stuck, so ignore restored children."""
     schedulers: int = 0
     settings: list[Queue] = field(default_factory=list)
     """Queues that lack settings, counters, metrics or deduplication keys."""

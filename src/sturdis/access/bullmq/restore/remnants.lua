@@ -48,6 +48,8 @@ function actions.link()
   end
   local is_another = added and (tonumber(live[1]) or 0) > added and has_generated_id(id, read_options(parent))
   if not live[1] or is_another then return "gone" end
+  -- A set with only the restored children would release the parent without the others.
+  if is_childless(prefix, id) then return "gone" end
   if call("ZSCORE", prefix .. "failed", id) then write("SADD", dependencies, child) end  -- for its retry
   if live[2] or not hold_back(prefix, id, live[1]) then return "gone" end
   write("SADD", dependencies, child)

@@ -67,7 +67,7 @@ class JobRestoreResult(Struct):
     uncertain: list[Conflict] = field(default_factory=list)
     """Jobs that are unexpectedly missing, although the file records them as not removed."""
     parents_gone_on: list[str] = field(default_factory=list)
-    """The keys of parents that have run or are gone, and do not wait for restored children."""
+    """The keys of parents that have run, are gone or are stuck, so ignore restored children."""
     not_undone: list[str] = field(default_factory=list)
     """Messages about the fixes that could not be undone."""
     failed_children: list[plan.FailedChild] = field(default_factory=list)

@@ -36,8 +36,13 @@ MAX_FLOW_ADD_MS = 2_000
 def has_saved_children(parent: JobLine) -> bool:
     """Return whether a saved job was waiting for children or had just stopped waiting."""
     if parent.state == "waiting-children":
-        return bool(parent.dependencies or parent.processed)
-    return parent.state == "waiting" and bool(parent.processed)
+        return bool(parent.dependencies)
+    return parent.state in ("waiting", "prioritized", "delayed") and bool(parent.processed)
+
+
+def has_unknown_children(job: JobLine) -> bool:
+    """Return whether a waiting parent was saved after its set of children was lost."""
+    return job.state == "waiting-children" and not job.dependencies
 
 
 def read_due_times(

@@ -198,8 +198,10 @@ def _fetch(store: Store, record: ExportRecord, folder: Path) -> Path:
 
 def _mark_seen(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
     for _offset, line in restore_file.iter_queue_lines(path):
-        if isinstance(line, JobLine) and line.state == ORPHANED:
-            continue  # orphaned by a deletion, so only an older export has its state
+        if isinstance(line, JobLine) and (
+            line.state == ORPHANED or stuck.has_unknown_children(line)
+        ):
+            continue  # damaged by a deletion, so only an older file has its state or children
         if isinstance(line, JobLine | SchedulerLine) and (
             names is None or get_line_queue(line) in names
         ):

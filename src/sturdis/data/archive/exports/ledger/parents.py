@@ -24,6 +24,7 @@ class JobRows(Protocol):
     """The part of `JobTable` that is read here."""
 
     entries: dict[Queue, QueueEntry]
+    replayed_ms: int
 
     def select(self, entry: QueueEntry, columns: str, condition: str, *values: object) -> Any:
         """See `JobTable.select`."""
@@ -57,7 +58,11 @@ def apply_child_updates(table: JobRows, entry: QueueEntry, parent: JobLine) -> J
         for part, value in child.outcomes.items():
             ended[part][child.key] = value
     flat: dict[str, Any] = {part: [*chain(*pairs.items())] for part, pairs in ended.items()}
-    return replace(parent, fields=fields, dependencies=[*awaited], **flat)
+    updated = replace(parent, fields=fields, dependencies=[*awaited], **flat)
+    # BullMQ releases a parent only if it is still in `waiting-children`, which may be deleted.
+    if parent.dependencies and any(ended.values()):
+        return rules.release_if_ready(updated, table.replayed_ms)
+    return updated
 
 
 def _is_still_dependency(table: JobRows, entry: QueueEntry, child: str) -> bool:

@@ -1,0 +1,124 @@
+"""After a restore, a parent runs with the results of all its children, or is reported as stuck."""
+
+import json
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.backup_sites import (
+    ExportsEnv,
+    JournalEnv,
+    StreamEnv,
+    build_finish_script,
+    evict_keys,
+)
+from tests.support.running import sturdis
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+CHILDREN = "bull:reports:report:dependencies"
+RESULTS = "bull:reports:report:processed"
+WAITING_PARENTS = "bull:reports:waiting-children"
+
+
+@pytest.fixture
+def backup_env(request, tmp_path):
+    with ExitStack() as stack:
+        yield getattr(request, "param", ExportsEnv)(tmp_path, stack)
+
+
+def add_flow(backup_env, completed=0, **options):
+    children = [
+        {"name": "job", "queueName": "parts", "opts": {"jobId": job, "removeOnComplete": True}}
+        for job in "abc"
+    ]
+    options["jobId"] = "report"
+    flow = {"name": "job", "queueName": "reports", "opts": options, "children": children}
+    other_job = "await add('parts', { jobId: 'other', delay: 36e5 });"
+    finish = build_finish_script("parts", completed)
+    backup_env.app(f"await flows.add({json.dumps(flow)}); {other_job} {finish}")
+
+
+def finish_children(backup_env):
+    if waiting := backup_env.server.call("LLEN", "bull:parts:wait"):
+        backup_env.app(build_finish_script("parts", waiting))
+
+
+def assert_parent_is_ready(backup_env):
+    backup_env.restart(backup_env.save())
+    call = backup_env.server.call
+    assert backup_env.unfinished("reports") + call("ZCARD", "bull:reports:prioritized") == 1
+    assert not call("EXISTS", WAITING_PARENTS)
+    assert call("HLEN", RESULTS) == 3
+
+
+@pytest.mark.parametrize("completed", [0, 1])
+@pytest.mark.parametrize("evicted", [WAITING_PARENTS, "bull:parts:c", "bull:reports:report"])
+def test_parent_whose_children_were_never_saved_is_reported_as_stuck(
+    backup_env, evicted, completed
+):
+    add_flow(backup_env, completed)
+    backup_env.server.call("DEL", CHILDREN)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, evicted)
+    backup_env.restore_losses()
+    finish_children(backup_env)
+    assert backup_env.unfinished("reports") == 0
+    (problem,) = backup_env.status()["problems"]
+    assert "1 parent job (reports report) can never run" in problem
+
+
+def test_parent_gets_its_children_from_an_earlier_part_of_the_eviction(backup_env):
+    add_flow(backup_env, completed=1)
+    for key in (CHILDREN, WAITING_PARENTS):
+        with backup_env.backed_up():
+            evict_keys(backup_env.server, key)
+    backup_env.restore_losses()
+    finish_children(backup_env)
+    assert backup_env.status()["problems"] == []
+    assert_parent_is_ready(backup_env)
+
+
+@pytest.mark.parametrize(
+    ("backup_env", "evicted", "options"),
+    [
+        (StreamEnv, WAITING_PARENTS, {}),
+        (JournalEnv, WAITING_PARENTS, {}),
+        (ExportsEnv, CHILDREN, {"priority": 3}),
+        (ExportsEnv, CHILDREN, {"delay": 3_600_000}),
+    ],
+    indirect=["backup_env"],
+)
+def test_releases_a_parent_whose_children_completed_after_the_eviction(
+    backup_env, evicted, options
+):
+    add_flow(backup_env, **options)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, evicted, "bull:parts:other")
+        finish_children(backup_env)
+    backup_env.restore_losses()
+    assert_parent_is_ready(backup_env)
+
+
+def test_parent_does_not_hang_silently_if_its_children_are_only_a_possible_loss(backup_env):
+    add_flow(backup_env)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, CHILDREN, "bull:parts:c")
+        backup_env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        finish_children(backup_env)
+        backup_env.server.call("DEL", "bull:parts:c")  # as a worker's `removeOnComplete` does
+    assert backup_env.losses() == [({"reports": 1}, False), ({"parts": 3}, True)]
+    backup_env.server.call("XTRIM", "bull:parts:events", "MAXLEN", 1)
+    backup_env.restore_losses()
+    (problem,) = backup_env.status()["problems"]
+    assert "1 parent job (reports report) can never run" in problem
+
+
+def test_repair_does_not_run_an_orphaned_parent_before_its_children(backup_env):
+    add_flow(backup_env)
+    backup_env.server.call("DEL", CHILDREN, WAITING_PARENTS)
+    args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
+    repair = sturdis("queues", "repair", *args, cwd=backup_env.folder)
+    assert backup_env.server.call("ZRANGE", WAITING_PARENTS, 0, -1) == (b"report",)
+    assert repair.returncode == 1
+    assert "no children are pending" in repair.stdout
