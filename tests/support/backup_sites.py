@@ -203,16 +203,6 @@ class JournalEnv(ExportsEnv):
         return super().prune()
 
 
-def evict_keys(server, *keys):
-    """Make the server evict these keys, and any others that have an expiry."""
-    for key in keys:
-        server.call("EXPIRE", key, 9999)
-    server.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
-    limits = [("CONFIG", "SET", "maxmemory", limit) for limit in (1, 0)]
-    server.call_all([limits[0], ("PING",), limits[1]])
-    assert not server.call("EXISTS", *keys)
-
-
 def build_add_script(name, number, options="{ removeOnComplete: true }"):
     return f"for (let n = 0; n < {number}; n++) await add('{name}', {options});"
 

@@ -1,5 +1,6 @@
 """Reads `sturdis:removed`, a queue's record of removed and restored jobs."""
 
+import math
 from collections.abc import Iterable
 
 from sturdis.access.bullmq import reader
@@ -76,13 +77,16 @@ def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[b
     return marks
 
 
-def read_requeued_jobs(link: RedisConnection, queue: Queue, since_ms: int) -> set[tuple[str, str]]:
-    """Return the ID and timestamp of each orphan that `queues repair` has requeued since a time."""
+def read_requeued_jobs(
+    link: RedisConnection, queue: Queue, since_ms: int, until_ms: float = math.inf
+) -> set[tuple[str, str]]:
+    """Return the ID and timestamp of each orphan that `queues repair` requeued in a period."""
     with keyspace.using_database(link, queue.db):
         fields = _read_fields(link, queue)
     jobs = set()
     for name, value in fields:
-        if name.startswith(_REQUEUED_PREFIX) and value.isdecimal() and int(value) >= since_ms:
+        is_mark = name.startswith(_REQUEUED_PREFIX) and value.isdecimal()
+        if is_mark and since_ms <= int(value) < until_ms:
             job, _space, timestamp = name.removeprefix(_REQUEUED_PREFIX).rpartition(" ")
             jobs.add((job, timestamp))
     return jobs

@@ -226,9 +226,13 @@ def _enqueue(job: JobLine, time_ms: int) -> JobLine:
 def as_unstarted(job: JobLine) -> JobLine:
     """Return a job as it was added, without the results of an older job that had its ID."""
     fields = {name: value for name, value in job.fields.items() if name not in _RUN_FIELDS}
-    job = replace(job, fields=fields, lock="")
+    return as_queued(replace(job, fields=fields, lock=""))
+
+
+def as_queued(job: JobLine) -> JobLine:
+    """Return a job in the state that its children, delay and priority call for."""
     if job.dependencies:
-        return replace(job, state="waiting-children", place=fields["timestamp"])
+        return replace(job, state="waiting-children", place=job.fields["timestamp"])
     return _enqueue(job, 0)
 
 

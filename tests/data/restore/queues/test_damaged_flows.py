@@ -5,13 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.backup_sites import (
-    ExportsEnv,
-    JournalEnv,
-    StreamEnv,
-    build_finish_script,
-    evict_keys,
-)
+from tests.support.backup_sites import ExportsEnv, JournalEnv, StreamEnv, build_finish_script
+from tests.support.evictions import evict_keys
 from tests.support.running import sturdis
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]

@@ -20,39 +20,19 @@ from tests.support.backup_sites import (
     build_add_script,
     build_finish_script,
 )
+from tests.support.evictions import OLD_JOBS, evict_counter, list_old_jobs
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, TriggeringProxy, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
 BULL = pytest.mark.tier("older-bullmq")
-OLD_JOBS = "for (let n = 1; n <= 12; n++) await queue('mails').add('old', { n }, { delay: 36e5 });"
 
 
 @pytest.fixture
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield request.param(tmp_path, stack)
-
-
-def evict_expiring_keys(server):
-    server.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
-    limits = [("CONFIG", "SET", "maxmemory", limit) for limit in (1, 0)]
-    server.call_all([limits[0], ("PING",), limits[1]])
-
-
-def evict_counter(server):
-    server.call("EXPIRE", "bull:mails:id", 9999)
-    evict_expiring_keys(server)
-    assert not server.call("EXISTS", "bull:mails:id")
-
-
-def list_old_jobs(backup_env):
-    backup_env.restart(backup_env.save())
-    call = backup_env.server.call
-    ids = call("ZRANGE", "bull:mails:delayed", 0, -1)
-    jobs = (call("HMGET", b"bull:mails:" + job, "name", "data") for job in ids)
-    return sorted(json.loads(data)["n"] for name, data in jobs if name == b"old")
 
 
 @pytest.mark.parametrize(
@@ -298,83 +278,6 @@ def test_counts_a_new_job_that_an_older_job_deletes_before_it_is_read(backup_env
     args = ("--into", backup_env.url, "--loss", "all", "--dry-run")
     plan = sturdis("restore", backup_env.address, *args).stdout
     assert ("Cannot restore 1 job whose data" in plan) == is_deleted, plan
-
-
-@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
-def test_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(backup_env):
-    backup_env.app(OLD_JOBS + build_add_script("mails", 1, "{}"))
-    with backup_env.backed_up():
-        backup_env.app(build_finish_script("mails", 1))
-        for suffix in ("events", "completed"):
-            backup_env.server.call("EXPIRE", f"bull:mails:{suffix}", 9999)
-        evict_counter(backup_env.server)
-    assert backup_env.losses() == []
-
-
-@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
-@pytest.mark.parametrize("has_lost_hash", [False, True])
-@pytest.mark.parametrize("sequel", ["nothing", "overwrite", "repair", "repair and undo", "run"])
-def test_job_whose_list_was_evicted_is_lost_until_it_is_requeued(backup_env, has_lost_hash, sequel):
-    call = backup_env.server.call
-    options = "{ removeOnComplete: true }"
-    backup_env.app(OLD_JOBS + build_add_script("mails", 2, options))
-    with backup_env.backed_up():
-        for suffix in ("wait", "12") if has_lost_hash else ("wait",):
-            call("EXPIRE", f"bull:mails:{suffix}", 9999)
-        evict_counter(backup_env.server)
-    backup_env.export()
-    assert backup_env.losses() == [({"mails": 2 + has_lost_hash}, False)]
-
-    if sequel in ("repair", "repair and undo", "run"):
-        args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
-        repair = sturdis("queues", "repair", *args, cwd=backup_env.folder)
-        assert call("LLEN", "bull:mails:wait") == 2, repair.stdout + repair.stderr
-    if sequel == "repair and undo":
-        (file,) = backup_env.folder.glob("queues-repair-*.jsonl")
-        sturdis("queues", "restore", backup_env.url, str(file), "--yes")
-        assert not call("EXISTS", "bull:mails:wait")
-    if sequel in ("overwrite", "repair and undo"):
-        call("SET", "bull:mails:id", 12)
-        backup_env.app(build_add_script("mails", 1, options))
-        call("DEL", "bull:mails:events")  # which hides that the next events are a new job's
-        backup_env.app(build_finish_script("mails", 1))
-    if sequel == "run":
-        backup_env.app(build_finish_script("mails", 2))
-        call("XTRIM", "bull:mails:events", "MAXLEN", 1)
-    backup_env.export()
-    assert bool(backup_env.losses()) == (has_lost_hash or sequel not in ("repair", "run"))
-
-    backup_env.restore_losses()
-    backup_env.export()
-    assert backup_env.losses() == []
-    assert list_old_jobs(backup_env) == [*range(1, 13)]
-    assert backup_env.server.call("LLEN", "bull:mails:wait") == (0 if sequel == "run" else 2)
-
-
-@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
-def test_evicted_list_casts_no_doubt_on_jobs_that_complete_later(backup_env):
-    call = backup_env.server.call
-    backup_env.app(OLD_JOBS + build_add_script("mails", 3, "{ removeOnComplete: true }"))
-    with backup_env.backed_up():
-        call("EXPIRE", "bull:mails:delayed", 9999)
-        evict_expiring_keys(backup_env.server)
-        call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
-        backup_env.app(build_finish_script("mails", 3))
-    assert backup_env.losses() == [({"mails": 12}, False)]
-
-
-@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
-def test_status_mentions_orphans_that_remain_after_an_eviction_is_restored(backup_env):
-    backup_env.app(OLD_JOBS)
-    with backup_env.backed_up():
-        backup_env.server.call("EXPIRE", "bull:mails:delayed", 9999)
-        evict_expiring_keys(backup_env.server)
-    backup_env.restore_losses()
-    backup_env.export()
-    assert not any("in no state" in note for note in backup_env.status()["notes"])
-    backup_env.server.call("ZREM", "bull:mails:delayed", 1)
-    backup_env.export()
-    assert any("1 job of bull:mails in no state" in note for note in backup_env.status()["notes"])
 
 
 @pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)

@@ -340,8 +340,9 @@ def _iter_failure_faults(
 
 
 def _describe_remaining_orphans(newest: ExportRecord) -> Iterator[str]:
-    """Describe the orphans in restored queues. Older versions counted an orphan as restored."""
-    restored = {name for loss in newest.losses if loss.kind == "eviction" for name in loss.back}
+    """Describe the orphans in the queues that were restored after an eviction."""
+    evictions = (loss for loss in newest.losses if loss.kind == "eviction")
+    restored = {name for loss in evictions for name in loss.restored_queues}
     for state in newest.queues:
         if state.name in restored and (orphans := state.counts.get(ORPHANED)):
             jobs = units.pluralize(orphans, "job")

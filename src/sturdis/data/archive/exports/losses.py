@@ -17,6 +17,7 @@ from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.ledger.partial import find_childless_parents, is_stub
 from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS, may_leave_orphans
 from sturdis.data.archive.exports.live import PairedServer
+from sturdis.data.archive.exports.orphans import OrphanIndex
 from sturdis.data.archive.exports.records import (
     ExportListing,
     ExportQueueState,
@@ -74,7 +75,11 @@ def mark_restored_queues(
     """
     checked = []
     for loss in retention.list_recorded_losses(newest, listing):
-        states = [*_iter_live_states(server, retention.get_missing_queues(loss, listing), loss)]
+        names = (
+            *retention.get_missing_queues(loss, listing),
+            *retention.get_unverified_queues(loss),
+        )
+        states = [*_iter_live_states(server, names, loss)]
         checks = (
             _check_queues(store, loss, server, states=states, checkpoint=checkpoint)
             if states
@@ -89,7 +94,12 @@ def mark_restored_queues(
             min(jobs, remaining.get(name) or jobs)
             for name, jobs in zip(loss.queues, loss.counts, strict=False)
         )
-        updated = replace(loss, back=(*loss.back, *restored), counts=counts)
+        updated = replace(loss, back=tuple(dict.fromkeys((*loss.back, *restored))), counts=counts)
+        if checks or not states:  # otherwise the file is unreadable
+            reopened = {*(loss.reopened or ()), *(check.name for check in checks)} - {*restored}
+            updated = replace(
+                updated, reopened=tuple(name for name in loss.back if name in reopened)
+            )
         checked.append(
             replace(updated, is_made_up=not retention.get_missing_queues(updated, listing))
         )
@@ -160,8 +170,11 @@ def _compare_with_file(
             for state in states
         }
         pending = set(checks)
+        orphans = OrphanIndex(store, record, checkpoint)
         for line, _content in storage.read_lines(store, record, checkpoint):
             if (name := (line.prefix, line.queue, line.db or 0)) in pending:
+                if isinstance(line, JobLine):
+                    line.was_orphaned = bool(orphans.was_orphaned(line))
                 checks[name].add(line)
                 if checks[name].lacks_one and not checks[name].is_partly_restored:
                     pending.discard(name)
@@ -178,7 +191,8 @@ class _QueueRestoreCheck:
 
     An unfinished job counts as restored if the queue has it, has run it, or has a restore's mark
     for it. Finished jobs leave no trace when they are trimmed, so they count only if the export has
-    no unfinished jobs, and then one is enough.
+    no unfinished jobs, and then one is enough. In a queue that is already recorded as restored,
+    only orphans count, since the evidence for its other jobs may have expired.
     """
 
     def __init__(
@@ -196,6 +210,7 @@ class _QueueRestoreCheck:
         self._noticed_ms = loss.noticed_ms
         self._may_have_orphans = may_leave_orphans(loss.kind)
         self._is_eviction = loss.kind == "eviction"
+        self._was_closed = now.name in loss.back
         # Events do not show that these jobs ran: a new job may have the ID of a lost one, and the
         # ID of an evicted job stays in its list.
         has_foreign_events = loss.kind in ("eviction", "obliterate", *SERVER_WIDE_KINDS)
@@ -210,7 +225,7 @@ class _QueueRestoreCheck:
         self._marks = RestoreMarkers()
         self._restored: set[tuple[bytes, int]] | None = None
         self._orphans: dict[bytes, JobLine] = {}
-        """The orphaned jobs that still have their hashes, and that no restore has marked."""
+        """The possible orphans: jobs that have their hashes, and that no restore has marked."""
         self._had_finished = self._has_restored_job = self.lacks_one = False
         self.missing = 0
         """The number of unfinished jobs found to be missing so far."""
@@ -223,7 +238,7 @@ class _QueueRestoreCheck:
     @property
     def is_partly_restored(self) -> bool:
         """Whether some, but not all, of the jobs have been restored."""
-        return self.lacks_one and bool(self._restored)
+        return self.lacks_one and (self._was_closed or bool(self._restored))
 
     def build_sample(self) -> _MissingSample | None:
         """Return what `confirm` needs to repeat this result, or None if it cannot."""
@@ -287,8 +302,11 @@ class _QueueRestoreCheck:
             self._orphans |= {
                 job: _drop_content(line)
                 for (job, timestamp), line in unsettled.items()
-                if line.was_orphaned and (job, timestamp) not in missing_jobs
+                if self._may_have_orphans or line.was_orphaned
+                if (job, timestamp) not in missing_jobs
             }
+            if self._was_closed:
+                return
             self.missing += due_times.count(None) + len(missing_jobs)
             missing_ids = {job for job, _timestamp in missing_jobs}
             missing_lines: list[JobLine | SchedulerLine] = [
@@ -310,9 +328,10 @@ class _QueueRestoreCheck:
         """Count the orphaned jobs that are still in no state as missing."""
         if not self._orphans:
             return
+        original_ids = {b"-".join(_identify(line)): job for job, line in self._orphans.items()}
         with keyspace.using_database(self._link, self._queue.db):
             for job in chain.from_iterable(reader.scan_state_ids(self._link, self._queue, ())):
-                self._orphans.pop(job, None)
+                self._orphans.pop(original_ids.get(job, job), None)
                 if not self._orphans:
                     break
         self.missing += len(self._orphans)

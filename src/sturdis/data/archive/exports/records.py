@@ -137,6 +137,15 @@ class RecordedLoss(Struct, frozen=True):
     file: str = ""
     """The ID of the file containing the lost jobs, which a restore records on the server."""
     came_back: RestartDataState = ""
+    reopened: tuple[Queue, ...] | None = None
+    """The queues in `back` that still have orphans, which 0.6.0 counted as restored.
+
+    They stay in `back`, so that their other jobs are not restored twice. None if not checked."""
+
+    @property
+    def restored_queues(self) -> set[Queue]:
+        """The queues in which nothing is known to be left to restore."""
+        return set(self.back).difference(self.reopened or ())
 
     @property
     def record_suffix(self) -> str:
@@ -179,6 +188,8 @@ class DeletionDetails(Struct, frozen=True, kw_only=True):
     """The number of lost jobs whose data had not been read yet."""
     ran: tuple[int, ...] = ()
     """For each queue, the number of exported jobs that completed before the deletion."""
+    flags_orphans: bool = False
+    """Whether the file sets `JobLine.was_orphaned`. See `orphans.OrphanIndex`."""
 
 
 class MissedEvents(Struct, frozen=True):

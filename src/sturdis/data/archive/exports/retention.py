@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.exports import chains
+from sturdis.data.archive.exports.ledger.verdicts import may_leave_orphans
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
     DELETION_SUFFIX,
@@ -76,13 +77,19 @@ def classify_loss(loss: RecordedLoss, listing: ExportListing) -> RecordedLoss:
 
 def get_missing_queues(loss: RecordedLoss, listing: ExportListing) -> tuple[Queue, ...]:
     """Return the affected queues that have not been restored or acknowledged."""
-    restored = set(loss.back)
+    restored = loss.restored_queues
     return tuple(
         queue
         for queue in loss.queues
         if queue not in restored
         and not listing.has_object(loss.export_ms, get_accepted_suffix(queue))
     )
+
+
+def get_unverified_queues(loss: RecordedLoss) -> tuple[Queue, ...]:
+    """Return the queues that an older version called restored without looking for orphans."""
+    is_unverified = loss.reopened is None and loss.is_major and may_leave_orphans(loss.kind)
+    return loss.back if is_unverified else ()
 
 
 def filter_unresolved(
@@ -106,10 +113,10 @@ def list_closed_losses(
     latest = {loss.export_ms: loss for loss in losses if loss.is_major}
     for loss in latest.values():
         is_accepted = listing.has_object(loss.export_ms, ACCEPTED_SUFFIX)
-        if not is_accepted and get_missing_queues(loss, listing):
+        if not is_accepted and (get_missing_queues(loss, listing) or get_unverified_queues(loss)):
             continue
         outcome: LossOutcome = "mixed"
-        if {*loss.queues} <= {*loss.back}:
+        if {*loss.queues} <= loss.restored_queues:
             outcome = "restored"
         elif not loss.back and sum(loss.counts) == loss.jobs:
             outcome = "acknowledged"
@@ -141,7 +148,7 @@ def _log_decisions(loss: RecordedLoss, listing: ExportListing) -> None:
     if not logger.is_enabled:
         return
     for queue in loss.queues:
-        if queue in loss.back:
+        if queue in loss.restored_queues:
             decision = "closed, because its jobs are restored"
         elif listing.has_object(loss.export_ms, get_accepted_suffix(queue)):
             decision = "closed, because it was acknowledged"

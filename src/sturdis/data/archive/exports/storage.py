@@ -154,7 +154,7 @@ def list_required_objects(store: Store, record: ExportRecord) -> ExportListing |
     for loss in record.losses:
         name = object_name(loss.export_ms, loss.record_suffix)
         is_prunable = loss.is_made_up or loss.is_finished
-        if len(loss.back) < len(loss.queues) and loss.is_major:
+        if len(loss.restored_queues) < len(loss.queues) and loss.is_major:
             names += _list_loss_objects(store, loss)
         # Pruning removes the oldest first, so only those need a lookup.
         elif has_stored_loss or not is_prunable or stores.exists(store, name):

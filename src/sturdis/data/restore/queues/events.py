@@ -67,14 +67,17 @@ def explain_missing_job(
 
 
 def explain_missing_orphan(
-    facts: rules.MissingJobFacts, last: LastEvent, seen: EventCoverage
+    facts: rules.MissingJobFacts, last: LastEvent, seen: EventCoverage, *, is_certain: bool
 ) -> rules.MissingJobFacts:
-    """Update the facts about an orphan whose hash is gone too. It may have been requeued."""
+    """Update the facts about an orphan whose hash is gone too. It may have been requeued.
+
+    Unless `is_certain` is set, the job may never have been an orphan, and have run without data.
+    """
     # Without all events, those with its ID may belong to a newer job.
     if not seen.is_complete:
         return replace(facts, may_have_run=True)
     if last.kind in FINISHED_STATES:
-        return replace(facts, explained="ran")
+        return replace(facts, explained="ran") if is_certain else replace(facts, may_have_run=True)
     return replace(facts, explained="removed") if last.kind == "removed" else facts
 
 

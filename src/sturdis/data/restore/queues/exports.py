@@ -41,6 +41,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS, may_leave_orphans
+from sturdis.data.archive.exports.orphans import OrphanIndex
 from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.stores.store import Store
@@ -157,7 +158,13 @@ def export_lost_jobs(
                 continue  # `verify` reports the damage, and other exports can still be restored
             with temporary_database(SCHEMA) as database:
                 comparison = _Comparison(
-                    masters, database, part, options, newer=newer, outcomes=outcomes
+                    masters,
+                    database,
+                    part,
+                    options,
+                    newer=newer,
+                    outcomes=outcomes,
+                    orphans=OrphanIndex(store, part.record),
                 )
                 comparison.write(store, source, output)
             if is_needed:
@@ -226,6 +233,7 @@ class _Comparison:
         *,
         newer: SeenJobs,
         outcomes: dict[Queue, QueueRestoreOutcome],
+        orphans: OrphanIndex,
     ) -> None:
         self._masters = masters
         self._database = database
@@ -233,6 +241,7 @@ class _Comparison:
         self._options = options
         self._newer = newer
         self._outcomes = outcomes
+        self._orphans = orphans
         self._exported_queues = {state.name: state for state in part.queues}
         self._restored = part.get_queues_to_restore(options.policy)
         for name in self._exported_queues:
@@ -481,9 +490,9 @@ class _Comparison:
             is_gone = verdict in ("back", "conflict")
             if is_gone and self._was_requeued(name, job):
                 job_facts = replace(job_facts, explained="ran")
-            elif is_gone and job.was_orphaned:
+            elif is_gone and (was_orphaned := self._orphans.was_orphaned(job)) is not False:
                 job_facts = events.explain_missing_orphan(
-                    job_facts, last_event, queue_events.evidence
+                    job_facts, last_event, queue_events.evidence, is_certain=bool(was_orphaned)
                 )
         else:
             job = rules.apply_completions(job, self._iter_child_results(name, job))

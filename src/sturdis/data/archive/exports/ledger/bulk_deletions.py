@@ -122,6 +122,7 @@ def record_between_exports(
                 _catch_up(table, changed[name], server, later.queues.get(name))
             repeat_losses.add_restored_jobs(store, table, later.queues)
             repeat_losses.add_drained_jobs(store, table, later.queues, server)
+            repeat_losses.add_requeued_jobs(table, server, later.time_ms)
             evidence.mark_exported_jobs(table, lines if changed else (), changed)
             return record_deletions(store, table, later, server, into=into, followed=followed)
 
@@ -209,6 +210,7 @@ def _refresh_from_server(
             _catch_up(table, entry, server, states.get(name))
     repeat_losses.add_restored_jobs(store, table, states)
     repeat_losses.add_drained_jobs(store, table, states, server)
+    repeat_losses.add_requeued_jobs(table, server, coverage.compared_ms)
     lags = {queue_lag.queue: queue_lag for queue_lag in coverage.lags}
     evictions = live.read_counters(server.masters).evictions_since(table.base.counters)
     for name, entry in table.entries.items():

@@ -153,7 +153,9 @@ def record_deletions(
     losses = []
     ordered = _order_deletions(table, by_kind, later.end_ms)
     for time_ms, (kind, noticed_ms, groups) in zip(free_times, ordered, strict=False):
-        deletion = DeletionDetails(kind=kind, base_ms=table.base.time_ms, noticed_ms=noticed_ms)
+        deletion = DeletionDetails(
+            kind=kind, base_ms=table.base.time_ms, noticed_ms=noticed_ms, flags_orphans=True
+        )
         record = _store_deletion(
             table, groups=groups, later=later, into=into, deletion=deletion, time_ms=time_ms
         )
@@ -541,6 +543,7 @@ def _build_loss(
         counts=tuple(counts.values()),
         jobs=sum(counts.values()),
         back=restored,
+        reopened=(),
         is_made_up=len(restored) == len(counts),
         is_major=bool(lost) and deletion.kind != verdicts.UNKNOWN,
         is_finished=not lost,

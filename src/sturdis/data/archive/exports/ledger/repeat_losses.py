@@ -1,4 +1,4 @@
-"""Handles jobs that were restored and then lost again before the next export.
+"""Handles jobs that were restored or requeued, and then lost again before the next export.
 
 A restore emits no event, and the second deletion erases the restore markers. Without this module,
 the first loss would appear unresolved, and restoring it again would repeat jobs that have since
@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import events, export_format, history
-from sturdis.access.bullmq.export_format import JobLine, QueueRecord
+from sturdis.access.bullmq import events, export_format, history, rules
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
@@ -92,6 +92,25 @@ def add_drained_jobs(
                     lines = _iter_restorable_lines(store, loss, name)
                     jobs = (line for line in lines if isinstance(line, JobLine))
                     _add_to_table(table, entry, (job for job in jobs if job.id in drained))
+
+
+def add_requeued_jobs(table: JobTable, server: PairedServer, until_ms: int) -> None:
+    """Expect the exported orphans that a repair has requeued to be in a state again.
+
+    In Bull, a repair emits no event. Call this before marking jobs as present.
+    """
+    is_orphan = f"state = '{ORPHANED}' AND NOT is_removed"
+    for name, entry in table.changed_entries.items():
+        if not (orphans := table.select(entry, "serial, id, timestamp", is_orphan).fetchall()):
+            continue
+        with server.select(name) as (conn, queue):
+            requeued = history.read_requeued_jobs(conn, queue, table.base.time_ms, until_ms)
+        for serial, job_id, timestamp in orphans:
+            is_requeued = (to_text(job_id), to_text(timestamp)) in requeued
+            if is_requeued and (orphan := table.get_job(entry, serial)):
+                job = rules.as_queued(orphan)
+                values = (export_format.encode(job), job.state, serial)
+                table.update(entry, "line = ?, state = ?", "serial = ?", *values)
 
 
 def _find_drained_jobs(
