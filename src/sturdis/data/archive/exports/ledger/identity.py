@@ -77,10 +77,12 @@ def is_completed_before_read(entry: QueueEntry, change: JobChange, owner: IdOwne
         return False
     if change.added:
         return owner.state in STARTED_STATES
-    may_have_started = owner.state in STARTED_STATES or any(
-        gap.step > owner.step for gap in entry.gaps
-    )
-    return owner.timestamp is None and not may_have_started
+    return owner.timestamp is None and not may_have_started(entry, owner)
+
+
+def may_have_started(entry: QueueEntry, owner: IdOwner) -> bool:
+    """Return whether a job has started, or its start may be among the missed events."""
+    return owner.state in STARTED_STATES or any(gap.step > owner.step for gap in entry.gaps)
 
 
 def has_finished_predecessor(state: str, fields: Mapping[str, str]) -> bool:

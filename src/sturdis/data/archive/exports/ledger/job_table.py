@@ -36,7 +36,7 @@ from sturdis.data.archive.losses import get_original_id, get_scheduler_prefix
 from sturdis.data.archive.rollbacks import MAX_KEY_COUNT_AGE_MS
 from sturdis.model import formats
 from sturdis.model.bullmq.changes import JobChange
-from sturdis.model.bullmq.events import STARTED_STATES, TERMINAL_EVENTS, event_sort_key
+from sturdis.model.bullmq.events import TERMINAL_EVENTS, event_sort_key
 from sturdis.model.bullmq.identity import NextJobIndex, has_inherited, may_be_generated
 from sturdis.model.bullmq.queues import FINISHED_STATES, PAUSE_FIELD, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
@@ -415,9 +415,7 @@ class JobTable:
 
     def _is_end_of_older_job(self, entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
         """Return whether a change has the result of an active job that `owner` has overwritten."""
-        if not change.ended_without_start or owner.state in STARTED_STATES:
-            return False
-        if any(gap.step > owner.step for gap in entry.gaps):  # the start may have been missed
+        if not change.ended_without_start or identity.may_have_started(entry, owner):
             return False
         job = self.get_job(entry, owner.serial)
         if not (job and has_generated_id(job)):
