@@ -79,16 +79,20 @@ def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[b
 
 def read_requeued_jobs(
     link: RedisConnection, queue: Queue, since_ms: int, until_ms: float = math.inf
-) -> set[tuple[str, str]]:
-    """Return the ID and timestamp of each orphan that `queues repair` requeued in a period."""
+) -> dict[tuple[str, str], int | None]:
+    """Return the orphans that `queues repair` requeued in a period, by ID and timestamp.
+
+    Each has its due time, which is 0 if it was not delayed, or None if it waits for children.
+    """
     with keyspace.using_database(link, queue.db):
         fields = _read_fields(link, queue)
-    jobs = set()
+    jobs = {}
     for name, value in fields:
-        is_mark = name.startswith(_REQUEUED_PREFIX) and value.isdecimal()
-        if is_mark and since_ms <= int(value) < until_ms:
+        repaired, _space, due = value.partition(" ")
+        is_mark = name.startswith(_REQUEUED_PREFIX) and repaired.isdecimal()
+        if is_mark and since_ms <= int(repaired) < until_ms:
             job, _space, timestamp = name.removeprefix(_REQUEUED_PREFIX).rpartition(" ")
-            jobs.add((job, timestamp))
+            jobs[job, timestamp] = int(due) if due.isdecimal() else None
     return jobs
 
 

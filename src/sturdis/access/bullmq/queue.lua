@@ -102,6 +102,7 @@ local function remember(mark, what)
 end
 
 -- This field has the time at which a repair requeued an orphan, which a restore must then not repeat.
+-- Unless the job waits for children, a space and its due time follow, which is 0 if it was not delayed.
 local function requeue_mark(id)
   return "requeued " .. id .. " " .. (call("HGET", base .. id, "timestamp") or "")
 end

@@ -215,8 +215,16 @@ def _enqueue(job: JobLine, time_ms: int) -> JobLine:
     delay = job.fields.get("delay", "").partition(".")[0]
     if delay.isdecimal() and int(delay):
         start_ms = time_ms or as_int(job.fields["timestamp"].encode())
-        score = (start_ms + int(delay)) * DELAY_SCORE_MULTIPLIER
-        return replace(job, state="delayed", place=str(score))
+        return as_queued(job, start_ms + int(delay))
+    return as_queued(job, 0)
+
+
+def as_queued(job: JobLine, due_ms: int | None) -> JobLine:
+    """Return a job that is due at a time: at once for 0, and after its children for None."""
+    if due_ms is None:
+        return replace(job, state="waiting-children", place=job.fields["timestamp"])
+    if due_ms:
+        return replace(job, state="delayed", place=str(due_ms * DELAY_SCORE_MULTIPLIER))
     priority = get_priority(job)
     if priority and dialects.has_behavior(job.major or job.release or 0, "prioritized_set"):
         return replace(job, state="prioritized", place=str(priority * PRIORITY_UNIT))
@@ -226,14 +234,8 @@ def _enqueue(job: JobLine, time_ms: int) -> JobLine:
 def as_unstarted(job: JobLine) -> JobLine:
     """Return a job as it was added, without the results of an older job that had its ID."""
     fields = {name: value for name, value in job.fields.items() if name not in _RUN_FIELDS}
-    return as_queued(replace(job, fields=fields, lock=""))
-
-
-def as_queued(job: JobLine) -> JobLine:
-    """Return a job in the state that its children, delay and priority call for."""
-    if job.dependencies:
-        return replace(job, state="waiting-children", place=job.fields["timestamp"])
-    return _enqueue(job, 0)
+    job = replace(job, fields=fields, lock="")
+    return as_queued(job, None) if job.dependencies else _enqueue(job, 0)
 
 
 def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:

@@ -138,15 +138,17 @@ function fixes.requeue(id, stamp, details)
   if is_childless or not is_released and call("SCARD", base .. id .. ":dependencies") > 0 then
     mark(id)
     enter("waiting-children", now, id)
+    remember(requeue_mark(id), now)
   else
     local push = read_options(base .. id).lifo == true and "RPUSH" or "LPUSH"
     -- Any other event may be older than a restore, or belong to another job with this ID.
     -- BullMQ 3 also reports a released parent as waiting when it starts the parent's delay.
     local is_ambiguous = version == 3 and call("EXISTS", base .. id .. ":processed") == 1
     local was_due = details[1] == "waiting" and not is_ambiguous or details[1] == "active"
-    enqueue(id, due or was_due and 0 or estimate_due(base .. id), push)
+    due = due or was_due and 0 or estimate_due(base .. id)
+    enqueue(id, due, push)
+    remember(requeue_mark(id), string.format("%s %.0f", now, due > tonumber(now) and due or 0))
   end
-  remember(requeue_mark(id), now)
   return true
 end
 

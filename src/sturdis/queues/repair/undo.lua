@@ -139,8 +139,12 @@ function undo.requeue(fix)
   local progress = progress_since(fix.name, fix.at, fix.stamp)
   if progress == "repaired" then
     if fix.details[1] and call("HGET", base .. fix.name, "delay") ~= fix.details[1] then return end
-    write("HDEL", history, requeue_mark(fix.name))
-    undo_by("HSET", history, requeue_mark(fix.name), fix.at)
+    local field = requeue_mark(fix.name)
+    local value = call("HGET", history, field)
+    if value then
+      write("HDEL", history, field)
+      undo_by("HSET", history, field, value)
+    end
     take_out(fix.name)
     write("HDEL", base .. fix.name, "repairedOn")
   end

@@ -117,3 +117,32 @@ def test_repair_does_not_run_an_orphaned_parent_before_its_children(backup_env):
     assert backup_env.server.call("ZRANGE", WAITING_PARENTS, 0, -1) == (b"report",)
     assert repair.returncode == 1
     assert "no children are pending" in repair.stdout
+
+
+def test_parent_that_a_repair_has_held_still_waits_after_another_eviction(backup_env):
+    add_flow(backup_env)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, CHILDREN, WAITING_PARENTS)
+    args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
+    sturdis("queues", "repair", *args, cwd=backup_env.folder)
+    assert backup_env.server.call("PERSIST", "bull:reports:sturdis:removed")
+    evict_keys(backup_env.server, WAITING_PARENTS)
+    backup_env.export()
+    backup_env.restore_losses()
+    finish_children(backup_env)
+    assert_parent_is_ready(backup_env)
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_releases_a_parent_whose_last_child_failed_without_an_outcome(backup_env):
+    child = {"name": "job", "queueName": "parts", "opts": {"removeDependencyOnFailure": True}}
+    flow = {"name": "job", "queueName": "reports", "children": [child]}
+    backup_env.app(f"await flows.add({json.dumps(flow)});")
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, WAITING_PARENTS)
+        backup_env.app(
+            "const worker = new library.Worker('parts', null, { connection });"
+            "await (await worker.getNextJob('token')).moveToFailed(Error(), 'token', false);"
+        )
+    backup_env.restore_losses()
+    assert backup_env.unfinished("reports") == 1

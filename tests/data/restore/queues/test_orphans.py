@@ -151,8 +151,8 @@ def test_reopened_loss_does_not_repeat_the_jobs_that_have_run(backup_env, has_or
     call = backup_env.server.call
     backup_env.app(OLD_JOBS + build_add_script("mails", 2))
     with backup_env.backed_up():
-        evict_keys(backup_env.server, "bull:mails:delayed", "bull:mails:wait")
-    requeue_orphans(backup_env)
+        evict_keys(backup_env.server, "bull:mails:delayed", "bull:mails:13", "bull:mails:14")
+    backup_env.restore_losses()
     backup_env.app(build_finish_script("mails", 2))
     call("DEL", "bull:mails:sturdis:removed")
     if has_orphans:
@@ -164,6 +164,36 @@ def test_reopened_loss_does_not_repeat_the_jobs_that_have_run(backup_env, has_or
     backup_env.restore_losses()
     assert list_old_jobs(backup_env) == [*range(1, 13)]
     assert backup_env.unfinished("mails") == 12
+
+
+@pytest.mark.parametrize("deletion", ["eviction", "flush"])
+def test_reopened_loss_restores_orphans_whose_hashes_are_deleted_later(backup_env, deletion):
+    backup_env.app(OLD_JOBS)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:delayed")
+    downgrade_loss(backup_env, is_closed=True)
+    with backup_env.backed_up():
+        if deletion == "flush":
+            backup_env.server.call("FLUSHALL")
+        else:
+            evict_keys(backup_env.server, *(f"bull:mails:{job}" for job in range(1, 13)))
+    assert backup_env.losses() == [({"mails": 12}, False)]
+    backup_env.restore_losses()
+    assert backup_env.status()["open_losses"] == []
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+def test_completed_orphans_do_not_reopen_a_loss(backup_env):
+    backup_env.app(build_add_script("mails", 2, "{}"))
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait")
+    requeue_orphans(backup_env)
+    backup_env.app(build_finish_script("mails", 2))
+    backup_env.export()
+    backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)
+    evict_keys(backup_env.server, "bull:mails:completed", "bull:mails:sturdis:removed")
+    downgrade_loss(backup_env, is_closed=True)
+    assert backup_env.status()["problems"] == []
 
 
 @pytest.mark.parametrize("is_pruned", [False, True])
@@ -205,3 +235,20 @@ def test_restores_requeued_orphans_that_are_evicted_before_the_next_export(
     assert backup_env.losses() == [({"mails": 12}, False)]
     backup_env.restore_losses()
     assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+@pytest.mark.tier("older-bullmq")
+def test_requeued_bull_job_keeps_its_backoff_if_it_is_lost_again(backup_env):
+    fail_job = "await (await queue('mails').getNextJob()).moveToFailed(Error('no route'), true);"
+    backup_env.app(
+        build_add_script("mails", 1, "{ attempts: 2, backoff: 36e5 }") + fail_job, "bull"
+    )
+    backup_env.server.call("DEL", "bull:mails:delayed", "bull:mails:1:lock")
+    with backup_env.backed_up():
+        requeue_orphans(backup_env)
+        delayed = backup_env.server.call("ZRANGE", "bull:mails:delayed", 0, -1, "WITHSCORES")
+        assert delayed
+        backup_env.server.call("PERSIST", "bull:mails:sturdis:removed")
+        evict_keys(backup_env.server, "bull:mails:delayed")
+    backup_env.restore_losses()
+    assert backup_env.server.call("ZRANGE", "bull:mails:delayed", 0, -1, "WITHSCORES") == delayed

@@ -8,13 +8,18 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import events, history, reader
-from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord, SchedulerLine
+from sturdis.access.bullmq.export_format import JobLine, QueueRecord, SchedulerLine
 from sturdis.access.bullmq.restore import stuck
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
 from sturdis.data.archive import losses
 from sturdis.data.archive.exports import live, retention, storage
-from sturdis.data.archive.exports.ledger.partial import find_childless_parents, is_stub
+from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES
+from sturdis.data.archive.exports.ledger.partial import (
+    find_childless_parents,
+    find_completed_jobs,
+    is_stub,
+)
 from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS, may_leave_orphans
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.orphans import OrphanIndex
@@ -173,9 +178,7 @@ def _compare_with_file(
         orphans = OrphanIndex(store, record, checkpoint)
         for line, _content in storage.read_lines(store, record, checkpoint):
             if (name := (line.prefix, line.queue, line.db or 0)) in pending:
-                if isinstance(line, JobLine):
-                    line.was_orphaned = bool(orphans.was_orphaned(line))
-                checks[name].add(line)
+                checks[name].add(line, orphans)
                 if checks[name].lacks_one and not checks[name].is_partly_restored:
                     pending.discard(name)
             if not pending:
@@ -211,6 +214,9 @@ class _QueueRestoreCheck:
         self._may_have_orphans = may_leave_orphans(loss.kind)
         self._is_eviction = loss.kind == "eviction"
         self._was_closed = now.name in loss.back
+        self._is_reopened = now.name in (loss.reopened or ())
+        self._presumed_run: set[_JobIdentity] = set()
+        """The jobs of a closed loss that are not missed if their hashes are gone."""
         # Events do not show that these jobs ran: a new job may have the ID of a lost one, and the
         # ID of an evicted job stays in its list.
         has_foreign_events = loss.kind in ("eviction", "obliterate", *SERVER_WIDE_KINDS)
@@ -260,7 +266,14 @@ class _QueueRestoreCheck:
         self.missing = sample.missing
         return self.lacks_one and restored == sample.restored
 
-    def add(self, line: QueueRecord) -> None:
+    def add(self, line: QueueRecord, orphans: OrphanIndex) -> None:
+        if isinstance(line, JobLine):
+            was_orphaned = orphans.was_orphaned(line)
+            line = replace(line, was_orphaned=bool(was_orphaned))
+            if self._was_closed and not (self._is_reopened and was_orphaned is not False):
+                self._presumed_run.add(_identify(line))
+        if self._was_closed and (not isinstance(line, JobLine) or line.state in TERMINAL_STATES):
+            return
         if isinstance(line, SchedulerLine) or (  # a scheduler stands in for its jobs
             isinstance(line, JobLine)
             and line.doubt not in ("removed", "reused")
@@ -291,8 +304,8 @@ class _QueueRestoreCheck:
         link = self._link
         queue = self._queue
         jobs = [line for line in batch if isinstance(line, JobLine)]
-        finished = [job for job in jobs if job.state in (*FINISHED_STATES, ORPHANED)]
-        unfinished = [job for job in jobs if job.state not in (*FINISHED_STATES, ORPHANED)]
+        finished = [job for job in jobs if job.state in TERMINAL_STATES]
+        unfinished = [job for job in jobs if job.state not in TERMINAL_STATES]
         schedulers = [line for line in batch if isinstance(line, SchedulerLine)]
         with keyspace.using_database(link, queue.db):
             due_times = stuck.read_due_times(link, queue, schedulers)
@@ -305,8 +318,7 @@ class _QueueRestoreCheck:
                 if self._may_have_orphans or line.was_orphaned
                 if (job, timestamp) not in missing_jobs
             }
-            if self._was_closed:
-                return
+            missing_jobs = missing_jobs - self._presumed_run
             self.missing += due_times.count(None) + len(missing_jobs)
             missing_ids = {job for job, _timestamp in missing_jobs}
             missing_lines: list[JobLine | SchedulerLine] = [
@@ -315,7 +327,8 @@ class _QueueRestoreCheck:
             ]
             self._missing_line = next(iter(missing_lines), self._missing_line)
             self.lacks_one |= self.missing > 0
-            if self._is_eviction:  # A parent can keep its hash, and lose only its set of children.
+            # A parent can keep its hash, and lose only its set of children.
+            if self._is_eviction and not self._was_closed:
                 parents = [to_bytes(job.id) for job in unfinished if job.dependencies]
                 self.lacks_one |= bool(find_childless_parents(link, queue, parents))
             self._had_finished |= bool(finished)
@@ -334,6 +347,8 @@ class _QueueRestoreCheck:
                 self._orphans.pop(original_ids.get(job, job), None)
                 if not self._orphans:
                     break
+            for job in find_completed_jobs(self._link, self._queue, [*self._orphans]):
+                del self._orphans[job]
         self.missing += len(self._orphans)
         self.lacks_one |= bool(self._orphans)
         self._missing_line = self._missing_line or next(iter(self._orphans.values()), None)
@@ -392,7 +407,7 @@ class _QueueRestoreCheck:
         return self._restored
 
     @cached_property
-    def _requeued(self) -> set[tuple[str, str]]:
+    def _requeued(self) -> Collection[tuple[str, str]]:
         if not self._may_have_orphans:
             return set()
         return history.read_requeued_jobs(self._link, self._queue, self._noticed_ms)

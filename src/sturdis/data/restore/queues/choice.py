@@ -325,6 +325,8 @@ class ExportDeletionFinder:
         missing = (
             retention.get_missing_queues(loss, self.listing) if loss and not is_accepted else ()
         )
+        if loss and not part.store:
+            part = replace(part, undone=frozenset(loss.back), reopened=loss.reopened or ())
         open_jobs = sum(count_unfinished(state.counts) for state in part.queues)
         return DeletionCandidate(
             time_ms,
@@ -338,7 +340,7 @@ class ExportDeletionFinder:
             kind=kind,
             base_ms=base_ms,
             noticed_ms=noticed_ms,
-            part=replace(part, undone=frozenset(loss.back if loss and not part.store else ())),
+            part=part,
         )
 
     def _compare_legacy_exports(

@@ -8,7 +8,7 @@ docs/backup-reference.md#exports.
 import shutil
 import sqlite3
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -73,6 +73,8 @@ class ExportPart(Struct, frozen=True):
     """Whether the user selected this part, which also restores jobs missing for no known reason."""
     undone: frozenset[Queue] = frozenset()
     """Queues that these jobs were previously restored to."""
+    reopened: Collection[Queue] = ()
+    """The queues in `undone` whose orphans were not restored."""
 
     def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
@@ -264,7 +266,7 @@ class _Comparison:
         self._custom_bull_jobs: dict[tuple[Queue, str], int] = {}
         """The earliest time at which each Bull job with a custom ID can have been added again."""
         self._bull_reruns: set[tuple[Queue, str]] = set()
-        self._requeued: dict[Queue, set[tuple[str, str]]] = {}
+        self._requeued: dict[Queue, Collection[tuple[str, str]]] = {}
         self._held_back: list[JobLine] = []
         self._has_verdicts = False
         self._file = ""
@@ -404,6 +406,11 @@ class _Comparison:
         """Return whether a queue was already restored, so missing items were removed later."""
         return name in self._part.undone and not self._options.again
 
+    def _was_job_restored(self, name: Queue, job: JobLine) -> bool:
+        if name in self._part.reopened and self._orphans.was_orphaned(job) is not False:
+            return False
+        return self._was_restored(name)
+
     def _process_job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
         """Decide and record a job's outcome, and return its export line if it is restored."""
         query = "SELECT verdict FROM verdicts WHERE at = ?"
@@ -419,7 +426,7 @@ class _Comparison:
         if is_in_newer and not job_facts.explained:
             # The job is in the next export, so it was removed by a later deletion.
             job_facts = rules.MissingJobFacts("later")
-        elif self._was_restored(name) and (
+        elif self._was_job_restored(name, saved) and (
             verdict == "back" or (verdict == "conflict" and has_generated_id(saved))
         ):
             # A later deletion removed the markers from the earlier restore.

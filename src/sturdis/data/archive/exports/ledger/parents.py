@@ -60,7 +60,7 @@ def apply_child_updates(table: JobRows, entry: QueueEntry, parent: JobLine) -> J
     flat: dict[str, Any] = {part: [*chain(*pairs.items())] for part, pairs in ended.items()}
     updated = replace(parent, fields=fields, dependencies=[*awaited], **flat)
     # BullMQ releases a parent only if it is still in `waiting-children`, which may be deleted.
-    if parent.dependencies and any(ended.values()):
+    if parent.dependencies and (entry.has_evictions or any(ended.values())):
         return rules.release_if_ready(updated, table.replayed_ms)
     return updated
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from sturdis.access.bullmq.export_format import SchedulerLine, to_bytes
 from sturdis.access.bullmq.restore import stuck
-from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.losses import get_scheduler_prefix
@@ -67,12 +67,21 @@ def exclude_completed_orphans(
     """Exclude the jobs whose completion only their hash shows, since its event was evicted."""
     condition = f"presence = 'unplaced' AND state NOT IN {TERMINAL_STATES} AND scheduler IS NULL"
     rows = table.select(entry, "serial, id", condition).fetchall()
-    fields = ("timestamp", "finishedOn", "returnvalue")
-    hashes = execute_pipeline(link, [("HMGET", queue.key(job), *fields) for _serial, job in rows])
-    for (serial, _job), values in zip(rows, hashes, strict=True):
+    completed = find_completed_jobs(link, queue, [job for _serial, job in rows])
+    for serial, job in rows:
+        if job in completed:
+            table.update(entry, "presence = 'present'", "serial = ?", serial)
+
+
+def find_completed_jobs(conn: RedisConnection, queue: Queue, jobs: Sequence[bytes]) -> set[bytes]:
+    """Return the jobs whose hashes show a completion that is not an overwritten job's."""
+    reads = ([("HMGET", queue.key(job), "timestamp", "finishedOn", "returnvalue")] for job in jobs)
+    completed = set()
+    for job, (values,) in zip(jobs, execute_batches(conn, reads), strict=True):
         match values:
             case (bytes(added), bytes(finished), bytes()) if as_int(added) <= as_int(finished):
-                table.update(entry, "presence = 'present'", "serial = ?", serial)
+                completed.add(job)
+    return completed
 
 
 def may_have_drained_ids(table: JobTable, entry: QueueEntry) -> bool:

@@ -88,6 +88,7 @@ class LossFindings(Struct, frozen=True):
         The check is ignored for queues in `hit`, which may have lost the jobs again since.
         """
         before = {loss.export_ms: loss.back for loss in recorded}
+        reopened_before = {loss.export_ms: loss.reopened for loss in recorded}
         settled = []
         for loss in checked:
             restored = set(before.get(loss.export_ms, ()))
@@ -95,7 +96,10 @@ class LossFindings(Struct, frozen=True):
             # The jobs of these queues now belong to a newer loss.
             restored.update(name for time_ms, name in self.adopted if time_ms == loss.export_ms)
             restored_queues = tuple(name for name in loss.queues if name in restored)
-            settled.append(replace(loss, back=restored_queues))
+            reopened = reopened_before.get(loss.export_ms)
+            if not any(name in self.hit for name in reopened or ()):
+                reopened = loss.reopened
+            settled.append(replace(loss, back=restored_queues, reopened=reopened))
         return tuple(settled)
 
 

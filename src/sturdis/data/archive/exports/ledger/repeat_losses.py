@@ -106,9 +106,9 @@ def add_requeued_jobs(table: JobTable, server: PairedServer, until_ms: int) -> N
         with server.select(name) as (conn, queue):
             requeued = history.read_requeued_jobs(conn, queue, table.base.time_ms, until_ms)
         for serial, job_id, timestamp in orphans:
-            is_requeued = (to_text(job_id), to_text(timestamp)) in requeued
-            if is_requeued and (orphan := table.get_job(entry, serial)):
-                job = rules.as_queued(orphan)
+            identity = (to_text(job_id), to_text(timestamp))
+            if identity in requeued and (orphan := table.get_job(entry, serial)):
+                job = rules.as_queued(orphan, requeued[identity])
                 values = (export_format.encode(job), job.state, serial)
                 table.update(entry, "line = ?, state = ?", "serial = ?", *values)
 
