@@ -267,8 +267,12 @@ DESCRIPTIONS: Mapping[ProblemKind, ProblemDescription] = {
     ProblemKind.NO_CHILDREN: ProblemDescription(
         ProblemSeverity.JOBS,
         "{count} parent|parents in {queue} is|are waiting, but no children are pending",
-        _STUCK_PARENTS_MESSAGE,
-        ((_RELEASE_PARENTS_FIX[0], "run the parents"), _FAIL_PARENTS_FIX),
+        f"{_STUCK_PARENTS_MESSAGE} If their sets of children were evicted or deleted, restoring "
+        "their queue from a backup can link the children again.",
+        (
+            (_RELEASE_PARENTS_FIX[0], "run the parents, even if they lack results"),
+            _FAIL_PARENTS_FIX,
+        ),
     ),
     ProblemKind.PARENT_GONE: ProblemDescription(
         ProblemSeverity.JOBS,

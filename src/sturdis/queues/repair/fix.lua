@@ -126,6 +126,7 @@ local function may_be_released(job)
 end
 
 -- Details: the job's last state, if its events show it. For a delayed job, the time at which it is due.
+-- For a parent that lacks the result of a child on the server, `held`.
 -- Then the marks of an interrupted restore, which would otherwise add the job again after it has run.
 function fixes.requeue(id, stamp, details)
   if not is_unchanged(id, stamp) or has_state(id) then return end
@@ -135,7 +136,7 @@ function fixes.requeue(id, stamp, details)
   -- Nothing shows that this parent's children have finished, so its set of children was deleted too.
   local is_childless = details[1] == "waiting-children"
     and call("EXISTS", base .. id .. ":processed", base .. id .. ":failed", base .. id .. ":unsuccessful") == 0
-  if is_childless or not is_released and call("SCARD", base .. id .. ":dependencies") > 0 then
+  if details[1] == "held" or is_childless or not is_released and call("SCARD", base .. id .. ":dependencies") > 0 then
     mark(id)
     enter("waiting-children", now, id)
     remember(requeue_mark(id), now)

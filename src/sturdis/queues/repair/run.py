@@ -27,6 +27,7 @@ from sturdis.queues.check.run import CheckSession
 from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES
 from sturdis.queues.repair import abandoned as repair_abandoned
 from sturdis.queues.repair import cases as repair_cases
+from sturdis.queues.repair import children
 from sturdis.queues.repair.cases import RepairCase
 from sturdis.queues.repair.plan import QueueRepairPlan, RepairStep
 from sturdis.queues.undo_file import UndoFile
@@ -193,6 +194,8 @@ class _Fixer(Struct, frozen=True):
         if problem.kind in (ProblemKind.JOB_MISSING, ProblemKind.JOB_CONFLICT):
             for part in LIST_KEY_SUFFIXES.values():
                 yield from self._remove_from_list(part)
+        if action == "requeue" and self.release != version_detection.LEGACY_BULL_VERSION:
+            parents.update(map(self.queue.key, self._hold_parents()))
         size = (
             compute_batch_size(self.link, self.queue) if action == "single" else EXPORT_BATCH_SIZE
         )
@@ -210,16 +213,18 @@ class _Fixer(Struct, frozen=True):
                 parents.update(
                     key for key in execute_pipeline(self.link, commands) if isinstance(key, bytes)
                 )
-            if action == "requeue":
-                parents.update(
-                    self.queue.key(finding.name)
-                    for finding in batch
-                    if self.due_times.get(finding.name) in (None, "waiting-children")
-                )
             if batch and action == "drop":
                 yield self._drop(batch)
             else:
                 yield len(self._save_and_apply(self._build_cases(batch)))
+
+    def _hold_parents(self) -> list[bytes]:
+        """Keep the orphans that lack a child's result from running. Return all known parents."""
+        orphans = (finding.name for finding in self.checked.findings(self.step.problem))
+        jobs = [job for job in orphans if self.due_times.get(job) in (None, "waiting-children")]
+        for job in children.find_parents_lacking_results(self.checked, self.queue, jobs):
+            self.due_times[job] = "held"
+        return [job for job in jobs if job in self.due_times]
 
     def _build_cases(self, findings: Sequence[QueueFinding]) -> Sequence[RepairCase]:
         link = self.link

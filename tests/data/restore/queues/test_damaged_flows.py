@@ -109,11 +109,38 @@ def test_parent_does_not_hang_silently_if_its_children_are_only_a_possible_loss(
     assert "1 parent job (reports report) can never run" in problem
 
 
-def test_repair_does_not_run_an_orphaned_parent_before_its_children(backup_env):
-    add_flow(backup_env)
-    backup_env.server.call("DEL", CHILDREN, WAITING_PARENTS)
+def requeue_orphans(backup_env):
     args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
-    repair = sturdis("queues", "repair", *args, cwd=backup_env.folder)
+    return sturdis("queues", "repair", *args, cwd=backup_env.folder)
+
+
+def test_repair_releases_an_orphaned_parent_that_has_all_results(backup_env):
+    add_flow(backup_env)
+    backup_env.server.call("DEL", WAITING_PARENTS)
+    finish_children(backup_env)
+    assert requeue_orphans(backup_env).returncode == 0
+    assert_parent_is_ready(backup_env)
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv, ExportsEnv], indirect=True)
+def test_restore_links_the_children_of_a_parent_that_a_repair_has_held(backup_env):
+    add_flow(backup_env)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, CHILDREN, WAITING_PARENTS, "bull:parts:other")
+        requeue_orphans(backup_env)
+    backup_env.restore_losses()
+    finish_children(backup_env)
+    assert_parent_is_ready(backup_env)
+
+
+@pytest.mark.parametrize("completed", [0, 1])
+@pytest.mark.parametrize("other_keys", [(), ("bull:reports:events", "bull:parts:wait")])
+def test_repair_does_not_run_an_orphaned_parent_before_its_children(
+    backup_env, completed, other_keys
+):
+    add_flow(backup_env, completed)
+    backup_env.server.call("DEL", CHILDREN, WAITING_PARENTS, *other_keys)
+    repair = requeue_orphans(backup_env)
     assert backup_env.server.call("ZRANGE", WAITING_PARENTS, 0, -1) == (b"report",)
     assert repair.returncode == 1
     assert "no children are pending" in repair.stdout
@@ -123,8 +150,7 @@ def test_parent_that_a_repair_has_held_still_waits_after_another_eviction(backup
     add_flow(backup_env)
     with backup_env.backed_up():
         evict_keys(backup_env.server, CHILDREN, WAITING_PARENTS)
-    args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
-    sturdis("queues", "repair", *args, cwd=backup_env.folder)
+    requeue_orphans(backup_env)
     assert backup_env.server.call("PERSIST", "bull:reports:sturdis:removed")
     evict_keys(backup_env.server, WAITING_PARENTS)
     backup_env.export()

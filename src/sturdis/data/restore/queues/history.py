@@ -427,6 +427,13 @@ class QueueReplayState:
                 deduplication_id=job.deduplication_id,
                 has_generated_id=job.has_generated_id,
             )
+        if kind == "del":
+            self._flag_lost_children(deleted_keys)
+
+    def _flag_lost_children(self, deleted_keys: Sequence[bytes]) -> None:
+        for owner, _colon, part in (suffix.rpartition(b":") for suffix in deleted_keys):
+            if part == b"dependencies" and (job := self.jobs.get(owner)) and job.undoes:
+                job.undoes.has_lost_children = True
 
     def _find_broken_parents(self, deleted_keys: Sequence[bytes]) -> list[TrackedJob]:
         """Return waiting parents whose dependency set or child results were deleted."""
@@ -694,6 +701,10 @@ class QueueReplayState:
 
     def _set_state(self, job: TrackedJob, state: str, score: bytes = b"") -> None:
         if loss := job.undoes:
+            # A repair puts a parent back without its children, which only a restore can link.
+            is_linked = any(args[1] == b"dependencies" for args in job.writes)
+            if state == "waiting-children" and loss.has_lost_children and not is_linked:
+                return
             # The hash survived, so the restore did not write the job's content again.
             if loss.has_hash and job.source is None and not loss.new_id:
                 job.source = loss.job.source

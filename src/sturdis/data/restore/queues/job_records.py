@@ -67,6 +67,8 @@ class DeletedJob(Struct, gc=False):
     """Whether the job came back through a full restore, which can be undone."""
     is_stranded: bool = False
     """Whether the job's state and results belong to an older job. See `StrandedJob`."""
+    has_lost_children: bool = False
+    """Whether the job is a parent that kept its hash, and lost its set of children."""
 
 
 class TrackedScheduler(Struct):
