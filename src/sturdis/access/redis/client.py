@@ -115,6 +115,8 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         life_seconds: float | None = None,
     ) -> None:
         self._address = address
+        self.temporary_dbs: dict[object, int] = {}
+        """The database of each open `keyspace.using_database` block, innermost last."""
         self._reply_seconds = reply_seconds
         self._life_seconds = life_seconds
         self._ends_at = None if life_seconds is None else time.monotonic() + life_seconds

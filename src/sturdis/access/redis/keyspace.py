@@ -22,6 +22,8 @@ def list_databases(link: RedisConnection) -> list[int | None]:
 def using_database(link: RedisConnection, db: int | None) -> Iterator[None]:
     """Temporarily select a database. If `db` is None, keep the current database.
 
+    Blocks can be nested. An inner block returns to the database of the enclosing one.
+
     Raises:
         RefusedError: The user lacks permission to select the database.
     """
@@ -29,7 +31,11 @@ def using_database(link: RedisConnection, db: int | None) -> Iterator[None]:
         yield
         return
     execute_pipeline(link, [("SELECT", db)])
+    # Blocks in generators can end in any order.
+    block = object()
+    link.temporary_dbs[block] = db
     try:
         yield
     finally:
-        link.call("SELECT", link.db)
+        del link.temporary_dbs[block]
+        link.call("SELECT", next(reversed(link.temporary_dbs.values()), link.db))

@@ -252,3 +252,17 @@ def test_requeued_bull_job_keeps_its_backoff_if_it_is_lost_again(backup_env):
         evict_keys(backup_env.server, "bull:mails:delayed")
     backup_env.restore_losses()
     assert backup_env.server.call("ZRANGE", "bull:mails:delayed", 0, -1, "WITHSCORES") == delayed
+
+
+def test_repair_closes_a_loss_in_another_database(backup_env):
+    call = backup_env.server.call
+    backup_env.plant("mails", 2, db=1)
+    with backup_env.backed_up():
+        backup_env.server.call_all([("SELECT", 1), ("EXPIRE", "bull:mails:wait", 9999)])
+        call("SET", "cache", 1)
+        evict_keys(backup_env.server, "cache")
+    downgrade_loss(backup_env, is_closed=True)
+    assert [loss["jobs"] for loss in backup_env.status()["open_losses"]] == [2]
+    requeue_orphans(backup_env)
+    assert backup_env.unfinished("mails", db=1) == 2
+    assert backup_env.status()["open_losses"] == []
