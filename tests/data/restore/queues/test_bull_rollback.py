@@ -5,8 +5,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from sturdis.data.archive.rollbacks import UPTIME_ERROR_MS
 from tests.support.backup_sites import StreamEnv, build_add_script, build_finish_script
 from tests.support.running import sturdis
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -43,3 +45,21 @@ def test_missing_does_not_claim_that_untraced_jobs_have_not_run(env):
 
     ran = {job: group["ran"] for group in json.loads(result.stdout) for job in group["ids"]}
     assert ran["1"] == "unknown"
+
+
+def test_new_replication_id_without_a_restart_proves_no_loss(tmp_path):
+    with ExitStack() as stack:
+        env = StreamEnv(tmp_path, stack)
+
+        def has_measurable_uptime():
+            uptime = env.server.call("INFO", "server").split(b"uptime_in_seconds:")[1].split()[0]
+            return int(uptime) * 1000 > UPTIME_ERROR_MS + 2000
+
+        wait_until(has_measurable_uptime, "the server is clearly older than its backup")
+        with env.backed_up():
+            env.app(build_add_script("mails", 1, "{ delay: 36e5 }"), "bull")
+            env.app(build_add_script("mails", 5), "bull")
+        env.app(build_finish_script("mails", 5), "bull")
+        env.server.call("DEBUG", "CHANGE-REPL-ID")  # as after an hour without replicas
+        with env.backed_up():
+            assert env.status()["problems"] == []

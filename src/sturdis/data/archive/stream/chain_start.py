@@ -12,7 +12,7 @@ class ChainStartRecord(SnapshotRecord, frozen=True):
     """The record of a chain's first snapshot. Version 0.6.0 did not write these fields."""
 
     loaded_keys: int | UnsetType = UNSET
-    """The number of keys that the server started with, if known."""
+    """The number of keys that the server started with, if known and it may have restarted."""
     inherited: str | UnsetType = UNSET
     """The position up to which the server has an earlier server process's writes, if reported."""
     from_disk: bool | UnsetType = UNSET

@@ -1,5 +1,6 @@
 """Resumes replication where the backup ends, or starts a new chain with a snapshot."""
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from threading import Event
 
@@ -128,6 +129,8 @@ class ReplicationHandshake:
         self.has_begun = True
         upload = self._store_snapshot(server, chain.snapshot_name(start))
         loaded_keys = rollbacks.count_loaded_keys(server.info)
+        if _has_kept_running(server.info, start, chains):
+            loaded_keys = None
         inherited_offset = replies.get_int_field(server.info, "second_repl_offset") - 1
         inherited = layout.format_position(server.info.get("master_replid2", ""), inherited_offset)
         record = ChainStartRecord(
@@ -191,3 +194,18 @@ class ReplicationHandshake:
                 if increments is not None and info.get("run_id") == server.info.get("run_id"):
                     return increments
         return UNSET
+
+
+def _has_kept_running(
+    info: Mapping[str, str], start: StreamPosition, chains: Sequence[Chain]
+) -> bool:
+    """Return whether the server is the process that the last chain followed.
+
+    Redis also changes its replication ID after an hour without replicas, but keeps its offset.
+    """
+    ends = [chain.last for chain in chains if chain.snapshots]
+    started_ms = rollbacks.find_start_ms(info, start.time_ms)
+    if not ends or started_ms is None:
+        return False
+    is_older = started_ms + rollbacks.UPTIME_ERROR_MS < ends[-1].time_ms
+    return is_older and start.offset >= ends[-1].offset
