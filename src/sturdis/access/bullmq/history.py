@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from sturdis.access.bullmq import reader
 from sturdis.access.redis import keyspace
@@ -21,6 +22,14 @@ HISTORY_TTL_SECONDS = 30 * 86_400
 
 _REQUEUED_PREFIX = "requeued "
 """Must match `requeue_mark` in `queue.lua`."""
+
+
+class RequeueMark(NamedTuple):
+    """The record that `queues repair` has put an orphan back into its queue."""
+
+    time_ms: int
+    due_ms: int | None
+    """0 if the job was not delayed, or None if it waits for children."""
 
 
 def require_readable(link: RedisConnection, queue: Queue) -> None:
@@ -80,20 +89,28 @@ def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[b
 def read_requeued_jobs(
     link: RedisConnection, queue: Queue, since_ms: int, until_ms: float = math.inf
 ) -> dict[tuple[str, str], int | None]:
-    """Return the orphans that `queues repair` requeued in a period, by ID and timestamp.
+    """Return the `due_ms` of each orphan that was requeued in a period, by ID and timestamp."""
+    marks = read_requeue_marks(link, queue).items()
+    return {job: mark.due_ms for job, mark in marks if since_ms <= mark.time_ms < until_ms}
 
-    Each has its due time, which is 0 if it was not delayed, or None if it waits for children.
-    """
+
+def read_requeue_marks(link: RedisConnection, queue: Queue) -> dict[tuple[str, str], RequeueMark]:
+    """Return the marks of requeued orphans, by ID and timestamp."""
     with keyspace.using_database(link, queue.db):
-        fields = _read_fields(link, queue)
-    jobs = {}
+        return parse_requeue_marks(_read_fields(link, queue))
+
+
+def parse_requeue_marks(fields: Iterable[tuple[str, str]]) -> dict[tuple[str, str], RequeueMark]:
+    """Return the marks of requeued orphans among the record's fields, by ID and timestamp."""
+    marks = {}
     for name, value in fields:
         repaired, _space, due = value.partition(" ")
-        is_mark = name.startswith(_REQUEUED_PREFIX) and repaired.isdecimal()
-        if is_mark and since_ms <= int(repaired) < until_ms:
+        if name.startswith(_REQUEUED_PREFIX) and repaired.isdecimal():
             job, _space, timestamp = name.removeprefix(_REQUEUED_PREFIX).rpartition(" ")
-            jobs[job, timestamp] = int(due) if due.isdecimal() else None
-    return jobs
+            marks[job, timestamp] = RequeueMark(
+                int(repaired), int(due) if due.isdecimal() else None
+            )
+    return marks
 
 
 def _read_fields(link: RedisConnection, queue: Queue) -> list[tuple[str, str]]:

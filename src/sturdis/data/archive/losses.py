@@ -104,6 +104,10 @@ class LostQueue(Struct, omit_defaults=True):
     """Lost jobs' timestamps by id. Replaces `by_timestamp` if the queue kept other jobs."""
     has_older_marks: bool = False
     """Whether the restore marker hash survived the loss and may contain stale markers."""
+    orphans: set[bytes] = set()
+    """The lost jobs that kept their hash, and lost their list or sorted set."""
+    childless: set[bytes] = set()
+    """The lost parents that kept their hash, and lost their set of children."""
 
     @property
     def jobs(self) -> int:
@@ -144,6 +148,20 @@ class LostQueue(Struct, omit_defaults=True):
         self.by_timestamp[timestamp] -= 1
         if not self.by_timestamp[timestamp]:
             del self.by_timestamp[timestamp]
+
+    def mark_unstuck(self, job: bytes, *, has_started: bool) -> None:
+        """Record that a job has started, or was requeued. Requeuing does not link children."""
+        if (job in self.childless and has_started) or (
+            job in self.orphans and job not in self.childless
+        ):
+            self.mark_present(job, self.by_id.get(job, 0))
+
+    def merge(self, other: "LostQueue") -> None:
+        """Add the jobs that a later step of the same deletion took."""
+        self.by_id |= other.by_id
+        self.schedulers |= other.schedulers
+        self.orphans |= other.orphans
+        self.childless |= other.childless
 
     def apply_restore_markers(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
         """Process restore markers. Call this before `mark_present` for the same jobs."""

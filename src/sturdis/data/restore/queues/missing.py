@@ -125,7 +125,7 @@ def search(
     )
     with temporary_folder("missing") as folder:
         replay = stream.LostJobSearch(undo_request, folder, tell)
-        lost = replay.find_losses(positions={loss.position for loss in deletions})
+        lost = replay.find_losses(positions={loss.position for loss in deletions}, target=live)
         saved_count = None
         if path and not all(jobs.is_empty for jobs in lost):
             replay.write(lost, path, "pass another file with --export FILE")

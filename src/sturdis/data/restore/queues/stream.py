@@ -44,7 +44,7 @@ from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.data.restore.queue_fetching import QueueFetcher
-from sturdis.data.restore.queues import locks, pauses
+from sturdis.data.restore.queues import locks, pauses, requeued
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import RestoreScope, SearchResult, UnrestoredDeletion
@@ -141,13 +141,18 @@ class LostJobSearch:
         self._spans_before_restarts: list[_ChainSpan] = []
 
     def find_losses(
-        self, live: RedisConnection | None = None, *, positions: Collection[str] | None = None
+        self,
+        live: RedisConnection | None = None,
+        *,
+        positions: Collection[str] | None = None,
+        target: RedisConnection | None = None,
     ) -> list[LostJobs]:
         """Return the losses of each queue.
 
         Args:
             live: The live server, if the backup has not caught up with it.
             positions: If given, restore only the deletions that start at these positions.
+            target: The server that the jobs are missing from, if there is one.
         """
         for before, span in zip([None, *self._spans], self._spans, strict=False):
             if before:
@@ -169,6 +174,9 @@ class LostJobSearch:
             self.replay.replay_segments(segment_iter, replay_span.offset, events, stranded)
         if live and self._detect_gap_loss(self._spans[-1].chain, live):
             self.gaps.append(plan.ChainGap(self._selected_events[-1].time_ms, clock.now_ms(), None))
+        if target:
+            for queue, history in self.replay.histories.items():
+                requeued.exclude_requeued_jobs(target, queue, history)
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
 
     def write(
@@ -367,7 +375,7 @@ def export_lost_jobs(
     """
     with temporary_folder("undo") as folder:
         search = LostJobSearch(request, folder, tell)
-        lost = search.find_losses(live)
+        lost = search.find_losses(live, target=target)
         search.write(lost, path, target=target)
     return search.found(lost)
 

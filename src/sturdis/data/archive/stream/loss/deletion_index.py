@@ -21,7 +21,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import deletions
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionTrace
 from sturdis.data.archive.stream.loss.job_inventory import JobInventory
-from sturdis.data.archive.stream.loss.replay import ChainReplay, find_snapshot_before
+from sturdis.data.archive.stream.loss.replay import ChainCursor
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import has_flush, parse_units
 from sturdis.errors import suppress_codes
@@ -215,17 +215,13 @@ class DeletedJobCounter:
     def __init__(
         self, store: Store, chain: Chain, checkpoint: Callable[[], None] = lambda: None
     ) -> None:
-        self._store = store
-        self._chain = chain
-        self._checkpoint = checkpoint
-        self._states: ChainReplay[StateKeys] | None = None
-        self._inventory: ChainReplay[JobInventory] | None = None
+        self._states = ChainCursor(store, chain, StateKeys, checkpoint)
+        self._inventory = ChainCursor(store, chain, JobInventory, checkpoint)
 
     def close(self) -> None:
         """Release the replay state and its temporary database."""
-        if self._inventory is not None:
-            self._inventory.model.close()
-        self._states = self._inventory = None
+        self._states.close()
+        self._inventory.close()
 
     def count(self, offset: int, deletion: Deletion) -> Deletion:
         """Return the deletion with `listed` set, or unchanged if the earlier data is unreadable.
@@ -234,40 +230,19 @@ class DeletedJobCounter:
             ArchiveError: `archive.key` or `archive.store`.
         """
         with suppress_codes("archive.damaged"), suppress(ValueError, IndexError, sqlite3.Error):
-            snapshot = find_snapshot_before(self._chain, offset)
-            if any(
-                replay and replay.place != snapshot for replay in (self._states, self._inventory)
-            ):
-                self.close()
             count = self._count_in_states if deletion.base else self._count_in_databases
             return replace(deletion, listed=count(offset, deletion))
         self.close()
         return deletion
 
     def _count_in_states(self, offset: int, deletion: Deletion) -> int | None:
-        if self._states is None:
-            self._states = ChainReplay(
-                store=self._store,
-                chain=self._chain,
-                offset=offset,
-                model=StateKeys(),
-                checkpoint=self._checkpoint,
-            )
-        before = self._states.advance(offset)
+        before = self._states.seek(offset)
         db = deletion.db or 0
         sizes = [before.count_jobs(db, deletion.base + b":" + state) for state in deletion.states]
         return None if None in sizes else sum(filter(None, sizes))
 
     def _count_in_databases(self, offset: int, deletion: Deletion) -> int:
-        if self._inventory is None:
-            self._inventory = ChainReplay(
-                store=self._store,
-                chain=self._chain,
-                offset=offset,
-                model=JobInventory(),
-                checkpoint=self._checkpoint,
-            )
-        before = self._inventory.advance(offset)
+        before = self._inventory.seek(offset)
         return sum(
             sum(1 for _job in before.jobs(queue))
             for queue in before.queues()

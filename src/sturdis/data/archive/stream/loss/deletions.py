@@ -62,9 +62,10 @@ _MAX_UNKNOWN_PREFIXES = 1000
 """The maximum number of unknown key prefixes to track, since a cache can have many."""
 
 _STATE_KEYS = frozenset(state.part.encode() for state in STATES)
-_UNFINISHED_KEYS = frozenset(
+UNFINISHED_KEYS = frozenset(
     state.part.encode() for state in STATES if state.name not in FINISHED_STATES
 )
+CHILDREN_SUFFIX = b":dependencies"
 _STATE_REMOVALS = frozenset((b"LREM", b"LSET", b"LTRIM", b"ZREM", b"ZREMRANGEBYRANK"))
 _SCHEDULED_JOB_PATTERN = re.compile(rb"repeat:.*:\d{10,}", re.DOTALL)
 
@@ -104,13 +105,15 @@ class Deletion(Struct, frozen=True):
     """Whether the application removed jobs from the failed set."""
     has_counter: bool = False
     """Whether a DEL or an eviction took the ID counter, so that new jobs overwrite older ones."""
+    may_leave_stuck_jobs: bool = False
+    """Whether a list of unfinished jobs or a parent's set of children was deleted as a whole."""
 
     @property
     def may_lose_jobs(self) -> bool:
         """Whether this could be part of a bulk deletion of unfinished jobs."""
         if self.kind in FLUSH_KINDS or self.has_counter:
             return True
-        if self.is_harmless or not self.jobs:
+        if self.is_harmless or not (self.jobs or self.may_leave_stuck_jobs):
             return False
         # `clean` and `remove` are deliberate, but a step of an obliterate can look like `clean`.
         if self.kind == "clean":
@@ -393,9 +396,9 @@ class _WriteSummary(Struct):
         jobs = sum(map(_is_job, suffixes))
         if self._is_obliterate_end(jobs):
             return Deletion("obliterate", db, base, jobs)
-        # Bull's `empty` deletes these lists first. The jobs follow in a second unit.
+        # Bull's `empty` deletes these lists first. The waiting jobs follow in a second unit.
         if any(keys[:3] == [b"wait", b"paused", b"meta-paused"] for keys in self.deletes):
-            return Deletion("drain", db, base)
+            return Deletion("drain", db, base, may_leave_stuck_jobs=True)
         # Removing a scheduler also removes its next job.
         if self.schedulers == 1 and jobs <= 1:
             return Deletion("remove", db, base, jobs)
@@ -412,13 +415,18 @@ class _WriteSummary(Struct):
         # This matches no known script, so it was a manual DEL or an eviction.
         states = tuple(suffix for suffix in dict.fromkeys(suffixes) if suffix in _STATE_KEYS)
         deletion = Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
-        return replace(deletion, has_counter=b"id" in suffixes)
+        has_children = any(suffix.endswith(CHILDREN_SUFFIX) for suffix in suffixes)
+        return replace(
+            deletion,
+            has_counter=b"id" in suffixes,
+            may_leave_stuck_jobs=has_children or not UNFINISHED_KEYS.isdisjoint(states),
+        )
 
     def is_harmless(self, kind: Kind) -> bool:
         if RESTORE_MARKERS_SUFFIX in self.keys:
             return True
         # A library call also removes each job from its state list, but a manual DEL may not.
-        return kind != "del" and self.keys.isdisjoint(_UNFINISHED_KEYS)
+        return kind != "del" and self.keys.isdisjoint(UNFINISHED_KEYS)
 
     def _is_obliterate_end(self, jobs: int) -> bool:
         if any(keys[:2] == [b"events", b"delay"] for keys in self.deletes):
@@ -427,7 +435,7 @@ class _WriteSummary(Struct):
 
     def _infer_deletion_kind(self, jobs: int) -> Kind:
         """Infer whether a drain, a clean or a remove deleted jobs without emitting an event."""
-        is_bullmq = any(keys[2:3] == [keys[0] + b":dependencies"] for keys in self.deletes)
+        is_bullmq = any(keys[2:3] == [keys[0] + CHILDREN_SUFFIX] for keys in self.deletes)
         if is_bullmq or self.schedulers or b"LTRIM" in self.removals:
             return "drain"
         return "clean" if jobs > 1 or b"LSET" in self.removals else "remove"

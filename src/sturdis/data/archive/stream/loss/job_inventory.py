@@ -340,6 +340,11 @@ class JobInventory:
             is not None
         )
 
+    def iter_marks(self, queue: Queue) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the fields of a queue's record of removed and restored jobs, oldest first."""
+        query = "SELECT mark, value FROM marks WHERE db = ? AND key = ? ORDER BY rowid"
+        return self._execute(query, (queue.db or 0, queue.key(RESTORE_MARKERS_SUFFIX)))
+
     def count_keys(self) -> int:
         """Return the number of job hashes plus `meta`, `id` and `events` keys."""
         query = "SELECT (SELECT count(*) FROM jobs) + (SELECT count(*) FROM parts)"
@@ -413,13 +418,16 @@ class JobInventory:
         if lost.last_event and self.events_since(queue, lost.last_event).has_entry:
             lost.clear()  # the whole queue was restored, regardless of what has run since
             return
-        query = "SELECT mark, value FROM marks WHERE db = ? AND key = ? ORDER BY rowid"
         if not lost.has_older_marks:
-            lost.apply_restore_markers(
-                self._execute(query, (queue.db or 0, queue.key(RESTORE_MARKERS_SUFFIX)))
-            )
+            lost.apply_restore_markers(self.iter_marks(queue))
+        stuck_ids = lost.orphans | lost.childless
+        stuck_schedulers = {*filter(None, map(losses.get_scheduler_prefix, stuck_ids))}
         for job in self.jobs(queue):
-            lost.mark_present(job.id, job.timestamp)
+            if job.id in stuck_ids and not job.is_finished:
+                continue
+            # A scheduler's earlier runs do not show that it continues.
+            if not (job.is_finished and losses.get_scheduler_prefix(job.id) in stuck_schedulers):
+                lost.mark_present(job.id, job.timestamp)
 
 
 def _parse_entry_id(args: Sequence[bytes]) -> bytes:

@@ -17,23 +17,25 @@ from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue
 
 
-def find_deleted_jobs(
-    before: JobInventory, queue: Queue, writes: Sequence[WriteCommand]
-) -> LostQueue:
-    """Return the unfinished jobs that `writes` delete. Their keys are relative to the queue."""
+def list_deleted_keys(writes: Sequence[WriteCommand]) -> list[bytes]:
+    """Return the keys that `writes` delete."""
+    return [key for _db, name, args in writes if name in DELETE_COMMANDS for key in args[1:]]
+
+
+def find_deleted_jobs(before: JobInventory, queue: Queue, keys: Sequence[bytes]) -> LostQueue:
+    """Return the unfinished jobs among deleted keys, which are relative to the queue."""
     deleted = LostQueue(queue, has_older_marks=before.has_marks(queue))
     if (queue.db or 0) in before.staging:
         return deleted
-    for _db, name, args in writes:
-        for suffix in args[1:] if name in DELETE_COMMANDS else ():
-            job = before.get_job(queue, suffix)
-            if job is not None and not job.is_finished:
-                deleted.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
+    for suffix in keys:
+        job = before.get_job(queue, suffix)
+        if job is not None and not job.is_finished:
+            deleted.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
     return deleted
 
 
 class RestoredJobTracker:
-    """Detects commands that re-create missing jobs."""
+    """Detects commands that re-create missing jobs, or that show that a job is not stuck."""
 
     def __init__(self, missing: list[LostQueue]) -> None:
         self._missing: dict[tuple[int, str], list[LostQueue]] = {}
@@ -64,3 +66,10 @@ class RestoredJobTracker:
                 lost.apply_restore_markers(fields.items())
             elif timestamp is not None:
                 lost.mark_present(suffix, timestamp)
+                # A later run belongs to the job that was written now.
+                lost.orphans.discard(suffix)
+                lost.childless.discard(suffix)
+            elif b"processedOn" in fields or b"finishedOn" in fields:
+                lost.mark_unstuck(suffix, has_started=True)
+            elif b"repairedOn" in fields:
+                lost.mark_unstuck(suffix, has_started=False)

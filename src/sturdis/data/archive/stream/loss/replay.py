@@ -21,6 +21,9 @@ class ReplayModel(Protocol):
     def apply(self, write: WriteCommand) -> None:
         """Apply a replicated command."""
 
+    def close(self) -> None:
+        """Release the model's memory and temporary files."""
+
 
 _Model = TypeVar("_Model", bound=ReplayModel)
 
@@ -82,6 +85,38 @@ class ChainReplay(Generic[_Model]):
             ),
             self._checkpoint,
         )
+
+
+class ChainCursor(Generic[_Model]):
+    """Provides a model at increasing offsets, replaying each from the last snapshot before it."""
+
+    def __init__(
+        self,
+        store: Store,
+        chain: Chain,
+        create_model: Callable[[], _Model],
+        checkpoint: Callable[[], None],
+    ) -> None:
+        self._store = store
+        self._chain = chain
+        self._create_model = create_model
+        self._checkpoint = checkpoint
+        self._replay: ChainReplay[_Model] | None = None
+
+    def close(self) -> None:
+        """Release the model. The next call of `seek` starts again from a snapshot."""
+        if self._replay is not None:
+            self._replay.model.close()
+        self._replay = None
+
+    def seek(self, offset: int) -> _Model:
+        """Return the model just before `offset`. Raises like `ChainReplay.advance`."""
+        if self._replay and self._replay.place != find_snapshot_before(self._chain, offset):
+            self.close()
+        if self._replay is None:
+            model = self._create_model()
+            self._replay = ChainReplay(self._store, self._chain, offset, model, self._checkpoint)
+        return self._replay.advance(offset)
 
 
 def _iter_units(

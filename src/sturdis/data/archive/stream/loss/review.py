@@ -28,15 +28,22 @@ from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.data.archive.stream.key_count import is_large_drop, read_last_key_count
-from sturdis.data.archive.stream.loss import deletions, job_inventory, overwrites
+from sturdis.data.archive.stream.loss import (
+    deletions,
+    job_inventory,
+    job_writes,
+    overwrites,
+    stuck_jobs,
+)
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.expiries import ExpiringKeys
 from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
-from sturdis.data.archive.stream.loss.job_writes import RestoredJobTracker, find_deleted_jobs
+from sturdis.data.archive.stream.loss.job_writes import RestoredJobTracker
 from sturdis.data.archive.stream.loss.overwrites import JobsAboveCounter, StrandedJob
-from sturdis.data.archive.stream.loss.replay import ChainReplay, find_snapshot_before
+from sturdis.data.archive.stream.loss.replay import ChainCursor, ChainReplay
 from sturdis.data.archive.stream.loss.restarts import RestartGap
+from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import (
     WriteUnit,
     parse_units,
@@ -327,36 +334,48 @@ class _ChainReviewer:
         self._expected = expected
         self._review = review
         self._checkpoint = checkpoint
-        self._replay: ChainReplay[JobInventory] | None = None
+        self._inventory = ChainCursor(store, chain, JobInventory, checkpoint)
+        self._states = ChainCursor(store, chain, StateKeys, checkpoint)
         self._detector = DeletionDetector()
         self._events: dict[tuple[bytes, ...], _EventsByQueue] = {}
 
     def close(self) -> None:
-        if self._replay is not None:
-            self._replay.model.close()
-        self._replay = None
+        self._inventory.close()
+        self._states.close()
 
     def _get_inventory_at(self, offset: int) -> JobInventory:
         """Return the server's queues and jobs at an offset. Offsets must not decrease."""
+        with self._replaying():
+            return self._inventory.seek(offset)
+
+    def _get_states_at(self, offset: int) -> StateKeys:
+        with self._replaying():
+            return self._states.seek(offset)
+
+    @contextmanager
+    def _replaying(self) -> Iterator[None]:
         try:
             with _translate_read_errors():
-                if self._replay and self._replay.place != find_snapshot_before(self._chain, offset):
-                    self.close()  # replaying from the later snapshot is faster
-                if self._replay is None:
-                    self._replay = ChainReplay(
-                        store=self._store,
-                        chain=self._chain,
-                        offset=offset,
-                        model=JobInventory(),
-                        checkpoint=self._checkpoint,
-                    )
-                return self._replay.advance(offset)
+                yield
         except _UnreadableError:
             self.close()  # a later snapshot may be intact
             raise
 
+    def _subtract_present_jobs(self, offset: int) -> None:
+        """Remove from the open losses the jobs that the server has at an offset."""
+        for loss in self._review.losses:
+            for lost in loss.queues:
+                after = self._get_inventory_at(offset)
+                if lost.orphans or lost.childless:
+                    states = self._get_states_at(offset)
+                    stuck_jobs.subtract_requeued_jobs(lost, loss.time_ms, after, states)
+                after.subtract_present_jobs(lost)
+
     def _list_lost_queues(self) -> list[LostQueue]:
         return [queue for loss in self._review.losses for queue in loss.queues]
+
+    def _exclude_listed_jobs(self, lost: LostQueue) -> LostQueue:
+        return stuck_jobs.exclude_listed_jobs(lost, self._list_lost_queues())
 
     def _add_loss(self, loss: StreamLoss) -> None:
         if not loss.queues and not loss.unknown:
@@ -414,8 +433,7 @@ class _ChainReviewer:
         try:
             with _translate_read_errors(), ExitStack() as stack:
                 after = self._get_inventory_at(first.offset)
-                for lost in self._list_lost_queues():
-                    after.subtract_present_jobs(lost)
+                self._subtract_present_jobs(first.offset)
                 self.find_low_counters()
                 self._populate_gap_details(loss, before)
                 replay = ChainReplay(
@@ -475,7 +493,7 @@ class _ChainReviewer:
                 job_inventory.find_lost_jobs(queue, before, after, comparisons[queue])
                 for queue in matching
             )
-            if missing := [lost_queue for lost_queue in lost if lost_queue.jobs]:
+            if missing := [part for part in map(self._exclude_listed_jobs, lost) if part.jobs]:
                 self._add_loss(replace(loss, queues=missing, unknown=unknown))
         lost_queues = (queue for queue in queues if verdicts[queue] == "lost")
         self._record_failed_job_loss(
@@ -601,7 +619,7 @@ class _ChainReviewer:
                 for lost in earlier.queues:
                     has_same_id = lost.by_id.get(job.id, job.timestamp) != job.timestamp
                     if lost.queue == queue and lost.jobs and not has_same_id:
-                        earlier.total_jobs += 1
+                        earlier.total_jobs += job.id not in lost.by_id
                         return lost
         has_marks = self._get_inventory_at(loss.offset).has_marks(queue)
         lost = LostQueue(queue, has_older_marks=has_marks)
@@ -616,8 +634,7 @@ class _ChainReviewer:
             suppress(_UnreadableError),
             _translate_read_errors(),
         ):  # on error, the jobs still count as missing
-            for lost in self._list_lost_queues():
-                self._get_inventory_at(unit.offset + 1).subtract_present_jobs(lost)
+            self._subtract_present_jobs(unit.offset + 1)
 
     def _read_flush(self, unit: WriteUnit) -> None:
         flushed = {(name, db) for db, name, _args in unit.writes if name in _FLUSH_CAUSES}
@@ -634,7 +651,8 @@ class _ChainReviewer:
                 for queue in before.queues():
                     db = queue.db or 0
                     if (is_all or (b"FLUSHDB", db) in flushed) and db not in before.staging:
-                        loss.queues.append(job_inventory.find_lost_jobs(queue, before))
+                        lost = job_inventory.find_lost_jobs(queue, before)
+                        loss.queues.append(self._exclude_listed_jobs(lost))
                         failed[queue] = job_inventory.count_failed(queue, before)
         except _UnreadableError as error:
             loss.queues = []
@@ -675,15 +693,8 @@ class _ChainReviewer:
             # An earlier step of this event could not be read, which is already reported.
             if any(old.unknown and old.position == loss.position for old in self._review.losses):
                 continue
-            writes = self._detector.group_by_queue(unit)[queue.db or 0, deletion.base]
             try:
-                with _translate_read_errors():
-                    before = self._get_inventory_at(unit.offset)
-                    deleted = find_deleted_jobs(before, queue, writes)
-                    if deletion.has_counter:
-                        jobs = JobsAboveCounter.find(before, queue, 0)
-                        jobs.ids.difference_update(deleted.by_id)
-                        self._review.above_counter.append(jobs)
+                deleted = self._find_lost_jobs(unit, deletion, queue)
             except _UnreadableError as error:
                 self._add_loss(replace(loss, unknown=str(error)))
                 continue
@@ -691,6 +702,21 @@ class _ChainReviewer:
                 self._merge_into_loss(loss, deleted, event.end)
                 has_lost = True
         return has_lost
+
+    def _find_lost_jobs(self, unit: WriteUnit, deletion: Deletion, queue: Queue) -> LostQueue:
+        """Return the jobs that a deletion takes, and track those that it puts at risk."""
+        writes = self._detector.group_by_queue(unit)[queue.db or 0, deletion.base]
+        keys = job_writes.list_deleted_keys(writes)
+        with _translate_read_errors():
+            before = self._get_inventory_at(unit.offset)
+            lost = job_writes.find_deleted_jobs(before, queue, keys)
+            if deletion.has_counter:
+                jobs = JobsAboveCounter.find(before, queue, 0)
+                jobs.ids.difference_update(lost.by_id)
+                self._review.above_counter.append(jobs)
+            if deletion.may_leave_stuck_jobs:
+                stuck_jobs.add_stuck_jobs(lost, before, self._get_states_at(unit.offset), keys)
+        return self._exclude_listed_jobs(lost)
 
     def _find_event(self, unit: WriteUnit, deletion: Deletion) -> DeletionEvent:
         """Return the event (such as an obliterate) that a deletion belongs to."""
@@ -726,8 +752,7 @@ class _ChainReviewer:
             for lost in earlier.queues:
                 if lost.queue == deleted.queue:
                     counted = lost.jobs
-                    lost.by_id |= deleted.by_id
-                    lost.schedulers |= deleted.schedulers
+                    lost.merge(deleted)
                     earlier.total_jobs += lost.jobs - counted
                     # An obliterate starts with a pause, and can only be recognized by its last
                     # step.

@@ -1,4 +1,4 @@
-"""Track the job IDs in queue lists and sorted sets, to count the jobs removed by a DEL."""
+"""Track the job IDs in queue lists and sorted sets, to find the jobs removed by a DEL."""
 
 from bisect import bisect, bisect_left, insort
 from collections import deque
@@ -82,9 +82,17 @@ class StateKeys:
         self._keys: dict[_Name, _Ids | None] = {}
         self._added = 0
 
+    def close(self) -> None:
+        """Release the IDs."""
+        self._keys = {}
+
+    def get_ids(self, db: int, key: bytes) -> Iterable[bytes] | None:
+        """Return the members of a key, or None if unknown."""
+        return self._keys.get((db, key), ())
+
     def count_jobs(self, db: int, key: bytes) -> int | None:
         """Return the number of jobs in a key, or None if unknown."""
-        ids = self._keys.get((db, key), ())
+        ids = self.get_ids(db, key)
         return None if ids is None else sum(not is_marker(job) for job in ids)
 
     def load(self, db: int, name: bytes, key: SnapshotKey) -> None:

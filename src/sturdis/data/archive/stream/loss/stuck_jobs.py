@@ -1,0 +1,80 @@
+"""Finds the jobs that a deletion leaves stuck: they keep their hashes, but can never run.
+
+An orphan has lost its list or sorted set. A childless parent has lost its set of children.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+from sturdis.access.bullmq import history
+from sturdis.data.archive.losses import LostQueue
+from sturdis.data.archive.stream.loss.deletions import CHILDREN_SUFFIX, UNFINISHED_KEYS
+from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
+from sturdis.data.archive.stream.loss.state_keys import StateKeys
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import as_int
+
+_RELEASED_KEYS = UNFINISHED_KEYS - {b"waiting-children"}
+
+
+def add_stuck_jobs(
+    lost: LostQueue, before: JobInventory, states: StateKeys, deleted_keys: Sequence[bytes]
+) -> None:
+    """Add the unfinished jobs that become stuck. `deleted_keys` are relative to the queue."""
+    queue = lost.queue
+    if (queue.db or 0) in before.staging:
+        return
+    deleted = set(deleted_keys)
+    orphans = _iter_listed_jobs(before, states, queue, deleted & UNFINISHED_KEYS)
+    parent_ids = {
+        key.removesuffix(CHILDREN_SUFFIX) for key in deleted if key.endswith(CHILDREN_SUFFIX)
+    }
+    if parent_ids:
+        parent_ids -= _list_known_ids(states, queue, _RELEASED_KEYS)
+    parents = filter(None, (before.get_job(queue, job) for job in parent_ids))
+    for jobs, stuck_ids in ((orphans, lost.orphans), (parents, lost.childless)):
+        for job in jobs:
+            if not job.is_finished and job.id not in deleted:
+                lost.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
+                stuck_ids.add(job.id)
+
+
+def exclude_listed_jobs(lost: LostQueue, earlier: Iterable[LostQueue]) -> LostQueue:
+    """Remove the jobs that have only now lost their hash, and that an earlier loss has as stuck."""
+    for other in (other for other in earlier if other.queue == lost.queue):
+        for job in (other.orphans | other.childless) - lost.orphans - lost.childless:
+            if job in other.by_id:
+                lost.mark_present(job, other.by_id[job])
+    return lost
+
+
+def subtract_requeued_jobs(
+    lost: LostQueue, lost_ms: int, after: JobInventory, states: StateKeys
+) -> None:
+    """Find the jobs that are no longer stuck after a gap. Call `subtract_present_jobs` next."""
+    fields = ((to_text(name), to_text(value)) for name, value in after.iter_marks(lost.queue))
+    for (name, text), mark in history.parse_requeue_marks(fields).items():
+        job_id = to_bytes(name)
+        timestamp = as_int(to_bytes(text))
+        if job_id in lost.orphans and mark.time_ms >= lost_ms:
+            job = after.get_job(lost.queue, job_id)
+            if job is None or job.timestamp != timestamp:  # it has run, and was removed
+                lost.mark_present(job_id, timestamp)
+    lost.orphans -= _list_known_ids(states, lost.queue, UNFINISHED_KEYS)
+    lost.childless -= _list_known_ids(states, lost.queue, _RELEASED_KEYS)
+
+
+def _iter_listed_jobs(
+    before: JobInventory, states: StateKeys, queue: Queue, parts: Collection[bytes]
+) -> Iterator[InventoryJob]:
+    if all(states.get_ids(queue.db or 0, queue.key(part)) is not None for part in parts):
+        ids = _list_known_ids(states, queue, parts)
+        return filter(None, (before.get_job(queue, job) for job in ids))
+    # The key was too large to track, so its jobs are the ones that no other state has.
+    other_ids = _list_known_ids(states, queue, UNFINISHED_KEYS.difference(parts))
+    before.queues()  # finds nested queues, whose jobs are then left out
+    return (job for job in before.jobs(queue) if job.id not in other_ids)
+
+
+def _list_known_ids(states: StateKeys, queue: Queue, parts: Iterable[bytes]) -> set[bytes]:
+    return {job for part in parts for job in states.get_ids(queue.db or 0, queue.key(part)) or ()}

@@ -1,0 +1,166 @@
+"""In replication mode, a job that keeps its hash is lost for as long as it cannot run."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.data.archive.stream.loss import state_keys
+from tests.data.restore.queues.test_damaged_flows import (
+    CHILDREN,
+    WAITING_PARENTS,
+    add_flow,
+    assert_parent_is_ready,
+    finish_children,
+    requeue_orphans,
+)
+from tests.support.backup_sites import StreamEnv, build_add_script, build_finish_script
+from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+
+@pytest.fixture
+def backup_env(tmp_path):
+    with ExitStack() as stack:
+        yield StreamEnv(tmp_path, stack)
+
+
+def resume_backup(backup_env, *, has_gap):
+    if has_gap:
+        backup_env.server.call("DEBUG", "CHANGE-REPL-ID")
+    with backup_env.backed_up():
+        pass
+
+
+@pytest.mark.parametrize("has_gap", [False, True])
+@pytest.mark.parametrize("sequel", ["nothing", "overwrite", "restore", "repair", "repair and run"])
+def test_orphans_are_lost_until_they_are_requeued(backup_env, sequel, has_gap):
+    call = backup_env.server.call
+    backup_env.app(OLD_JOBS + build_add_script("mails", 2))
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait")
+        backup_env.catch_up()
+        (problem,) = backup_env.status()["problems"]
+    assert "lost 2 jobs in mails" in problem
+
+    if sequel == "restore":
+        backup_env.follow_advice(problem)
+    if sequel.startswith("repair"):
+        assert requeue_orphans(backup_env).returncode == 0
+    if sequel == "overwrite":
+        call("SET", "bull:mails:id", 12)
+        backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
+    if sequel == "repair and run":
+        backup_env.app(build_finish_script("mails", 2))
+    resume_backup(backup_env, has_gap=has_gap)
+    is_open = sequel in ("nothing", "overwrite")
+    assert backup_env.losses() == ([({"mails": 2}, False)] if is_open else [])
+
+    with backup_env.backed_up():
+        if is_open:
+            backup_env.restore_losses()
+    assert backup_env.losses() == []
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    assert backup_env.unfinished("mails") == (12 if sequel == "repair and run" else 14)
+
+
+@pytest.mark.parametrize("is_newest_first", [False, True])
+@pytest.mark.parametrize("accident", ["flush", "restart", "obliterate"])
+def test_orphans_stay_in_their_own_loss_after_another(backup_env, accident, is_newest_first):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 2))
+    with backup_env.backed_up():
+        backup_env.server.call("DEL", "bull:mails:wait")
+        if accident == "flush":
+            backup_env.server.call("FLUSHALL")
+        if accident == "obliterate":
+            backup_env.app("await queue('mails').obliterate();")
+    if accident == "restart":
+        backup_env.restart()
+    resume_backup(backup_env, has_gap=False)
+    assert backup_env.losses() == [({"mails": 2}, False), ({"mails": 12}, False)]
+
+    if is_newest_first:
+        with backup_env.backed_up():
+            problems = backup_env.status()["problems"]
+            backup_env.follow_advice(next(text for text in problems if "12 jobs" in text))
+        assert backup_env.losses() == [({"mails": 2}, False)]
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+    assert backup_env.losses() == []
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    assert backup_env.unfinished("mails") == 14
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_restore_skips_orphans_that_were_requeued_and_ran_without_a_backup(backup_env, has_run):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 2))
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait")
+    requeue_orphans(backup_env)
+    if has_run:
+        backup_env.app(build_finish_script("mails", 2))
+    else:
+        backup_env.server.call("DEL", "bull:mails:wait")
+    backup_env.restore_losses()
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    assert backup_env.unfinished("mails") == (12 if has_run else 14)
+
+
+@pytest.mark.parametrize("has_gap", [False, True])
+@pytest.mark.parametrize("keys", [[CHILDREN], [WAITING_PARENTS], [CHILDREN, WAITING_PARENTS]])
+def test_parent_is_lost_until_its_children_can_release_it(backup_env, keys, has_gap):
+    add_flow(backup_env, completed=1)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, *keys)
+        if CHILDREN in keys:
+            requeue_orphans(backup_env)
+    resume_backup(backup_env, has_gap=has_gap)
+    assert backup_env.losses() == [({"reports": 1}, False)]
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+    assert backup_env.losses() == []
+    finish_children(backup_env)
+    assert_parent_is_ready(backup_env)
+
+
+def test_earlier_runs_do_not_close_the_loss_of_a_scheduled_job(backup_env):
+    backup_env.app(
+        "await queue('mails').upsertJobScheduler('digest', { every: 36e5 });"
+        + build_finish_script("mails", 1)
+    )
+    with backup_env.backed_up():
+        backup_env.server.call("DEL", "bull:mails:delayed")
+    resume_backup(backup_env, has_gap=True)
+    assert backup_env.losses() == [({"mails": 1}, False)]
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+    assert backup_env.losses() == []
+    assert backup_env.unfinished("mails") == 1
+
+
+@pytest.mark.tier("older-bullmq")
+def test_bull_empty_loses_delayed_jobs_too(backup_env):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 2), "bull")
+    with backup_env.backed_up():
+        backup_env.app("await queue('mails').empty();", "bull")
+    assert backup_env.losses() == [({"mails": 14}, False)]
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+    assert backup_env.losses() == []
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+def test_finds_the_jobs_of_a_list_that_is_too_long_to_track(backup_env):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 2))
+    add_ids = "for id = 1, ARGV[1] do redis.call('LPUSH', KEYS[1], 'gone-' .. id) end"
+    backup_env.server.call("EVAL", add_ids, 1, "bull:mails:wait", state_keys.MAX_IDS)
+    with backup_env.backed_up():
+        backup_env.server.call("DEL", "bull:mails:wait")
+    assert backup_env.losses() == [({"mails": 2}, False)]
+
+
+def test_deleting_the_set_of_completed_jobs_is_no_loss(backup_env):
+    backup_env.app(build_add_script("mails", 3, "{}") + build_finish_script("mails", 2))
+    with backup_env.backed_up():
+        backup_env.server.call("DEL", "bull:mails:completed", "bull:mails:delayed")
+    assert backup_env.losses() == []
