@@ -27,8 +27,8 @@ from sturdis.queues.check.run import CheckSession
 from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES
 from sturdis.queues.repair import abandoned as repair_abandoned
 from sturdis.queues.repair import cases as repair_cases
-from sturdis.queues.repair import children
 from sturdis.queues.repair.cases import RepairCase
+from sturdis.queues.repair.children import ChildIndex
 from sturdis.queues.repair.plan import QueueRepairPlan, RepairStep
 from sturdis.queues.undo_file import UndoFile
 
@@ -95,6 +95,9 @@ def repair(
     outcomes: list[RepairStepResult] = []
     now_ms = clock.now_ms()
     ledger = _SkippedFixTracker(export)
+    children = {
+        db: ChildIndex(checked, db) for db in {step.problem.queue.db for step in plan.steps}
+    }
     for step in plan.steps:
         queue = step.problem.queue
         link = checked.masters.get_connection(queue)
@@ -118,6 +121,7 @@ def repair(
                 release=major,
                 now_ms=now_ms,
                 ledger=ledger,
+                children=children[queue.db],
                 due_times=repair_cases.read_due_times(link, queue)
                 if step.action == "requeue"
                 else {},
@@ -175,6 +179,7 @@ class _Fixer(Struct, frozen=True):
     release: int
     now_ms: int
     ledger: _SkippedFixTracker
+    children: ChildIndex
     due_times: dict[bytes, str]
     staged_marks: dict[bytes, list[bytes]]
 
@@ -222,7 +227,7 @@ class _Fixer(Struct, frozen=True):
         """Keep the orphans that lack a child's result from running. Return all known parents."""
         orphans = (finding.name for finding in self.checked.findings(self.step.problem))
         jobs = [job for job in orphans if self.due_times.get(job) in (None, "waiting-children")]
-        for job in children.find_parents_lacking_results(self.checked, self.queue, jobs):
+        for job in self.children.find_parents_lacking_results(self.queue, jobs):
             self.due_times[job] = "held"
         return [job for job in jobs if job in self.due_times]
 

@@ -1,6 +1,7 @@
 """After a restore, a parent runs with the results of all its children, or is reported as stuck."""
 
 import json
+import re
 from contextlib import ExitStack
 
 import pytest
@@ -109,8 +110,8 @@ def test_parent_does_not_hang_silently_if_its_children_are_only_a_possible_loss(
     assert "1 parent job (reports report) can never run" in problem
 
 
-def requeue_orphans(backup_env):
-    args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
+def requeue_orphans(backup_env, *queues):
+    args = (backup_env.url, *queues, "--lost-jobs", "requeue", "--yes")
     return sturdis("queues", "repair", *args, cwd=backup_env.folder)
 
 
@@ -144,6 +145,43 @@ def test_repair_does_not_run_an_orphaned_parent_before_its_children(
     assert backup_env.server.call("ZRANGE", WAITING_PARENTS, 0, -1) == (b"report",)
     assert repair.returncode == 1
     assert "no children are pending" in repair.stdout
+
+
+@pytest.mark.parametrize("is_restricted", [False, True])
+def test_repair_of_one_queue_holds_a_parent_whose_children_are_in_another(
+    backup_env, is_restricted
+):
+    add_flow(backup_env, completed=1)
+    backup_env.server.call("DEL", CHILDREN, WAITING_PARENTS, "bull:parts:wait")
+    if is_restricted:
+        backup_env.server.call("ACL", "SETUSER", "default", "resetkeys", "~bull:reports:*")
+    repair = requeue_orphans(backup_env, "reports")
+    assert backup_env.server.call("ZRANGE", WAITING_PARENTS, 0, -1) == (b"report",)
+    assert "no children are pending" in repair.stdout
+
+
+def test_children_of_an_earlier_parent_with_the_same_id_do_not_hold_a_parent(backup_env):
+    children = [{"name": "job", "queueName": "parts"}] * 3
+    options = {"jobId": "report", "removeOnComplete": True}
+    flow = {"name": "job", "queueName": "reports", "opts": options, "children": children}
+    add = f"await flows.add({json.dumps(flow)});"
+    backup_env.app(add + build_finish_script("parts", 3) + build_finish_script("reports", 1))
+    backup_env.app(add)
+    backup_env.server.call("DEL", WAITING_PARENTS)
+    finish_children(backup_env)
+    assert requeue_orphans(backup_env).returncode == 0
+    assert_parent_is_ready(backup_env)
+
+
+def test_repair_looks_for_children_only_once(backup_env):
+    call = backup_env.server.call
+    backup_env.plant("healthy", 1000)
+    for name in "abcde":
+        backup_env.plant(name, 1)
+        call("DEL", f"bull:{name}:wait", f"bull:{name}:events")
+    assert requeue_orphans(backup_env).returncode == 0
+    reads = re.search(rb"cmdstat_hget:calls=(\d+)", call("INFO", "commandstats"))[1]
+    assert int(reads) < 2000
 
 
 def test_parent_that_a_repair_has_held_still_waits_after_another_eviction(backup_env):
