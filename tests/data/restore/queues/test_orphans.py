@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.data.archive.exports import inventory, storage
-from tests.support.backup_sites import ExportsEnv, build_add_script, build_finish_script
+from tests.support.backup_sites import ExportsEnv, JournalEnv, build_add_script, build_finish_script
 from tests.support.evictions import OLD_JOBS, evict_counter, evict_keys, list_old_jobs
 from tests.support.running import sturdis
 
@@ -15,9 +15,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("
 
 
 @pytest.fixture
-def backup_env(tmp_path):
+def backup_env(request, tmp_path):
     with ExitStack() as stack:
-        yield ExportsEnv(tmp_path, stack)
+        yield getattr(request, "param", ExportsEnv)(tmp_path, stack)
 
 
 def requeue_orphans(backup_env):
@@ -266,3 +266,78 @@ def test_repair_closes_a_loss_in_another_database(backup_env):
     requeue_orphans(backup_env)
     assert backup_env.unfinished("mails", db=1) == 2
     assert backup_env.status()["open_losses"] == []
+
+
+@pytest.mark.parametrize(
+    "package", ["bullmq", pytest.param("bull", marks=pytest.mark.tier("older-bullmq"))]
+)
+@pytest.mark.parametrize("first", ["set", "hashes"])
+@pytest.mark.parametrize("second", ["set", "hashes", "drain"])
+def test_restored_jobs_that_are_lost_again_before_the_next_export_are_a_new_loss(
+    backup_env, package, first, second
+):
+    keys = {"set": ["bull:mails:delayed"], "hashes": [f"bull:mails:{n}" for n in range(1, 13)]}
+    backup_env.app(OLD_JOBS, package)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, *keys[first])
+    backup_env.restore_losses()
+    backup_env.server.call("PERSIST", "bull:mails:sturdis:removed")
+    if second == "drain":
+        drain = "await (isBull ? queue('mails').empty() : queue('mails').drain(true));"
+        backup_env.app(drain, package)
+    else:
+        evict_keys(backup_env.server, *keys[second])
+    assert [loss["jobs"] for loss in backup_env.status()["open_losses"]] == [12]
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == [({"mails": 12}, False)]
+    backup_env.restore_losses()
+    backup_env.export()
+    assert backup_env.losses() == []
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+@pytest.mark.parametrize("is_reopened", [False, True])
+def test_restored_orphans_that_ran_before_a_flush_do_not_run_again(backup_env, is_reopened):
+    backup_env.app(build_add_script("mails", 5))
+    backup_env.export()
+    evict_keys(backup_env.server, "bull:mails:wait")
+    backup_env.export()
+    if is_reopened:
+        downgrade_loss(backup_env, is_closed=True)
+    backup_env.export()
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+        backup_env.app(build_finish_script("mails", 3))
+        backup_env.catch_up()
+        backup_env.server.call("FLUSHALL")
+    backup_env.export()
+    backup_env.restore_losses()
+    backup_env.restart(backup_env.save())
+    assert backup_env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"5", b"4")
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+@pytest.mark.parametrize("deletion", ["eviction", "flush"])
+def test_second_loss_after_a_repair_and_a_restore_repeats_no_job(backup_env, deletion):
+    call = backup_env.server.call
+    backup_env.app(OLD_JOBS + build_add_script("mails", 2))
+    backup_env.export()
+    evict_keys(backup_env.server, "bull:mails:wait", "bull:mails:11", "bull:mails:12")
+    backup_env.export()
+    requeue_orphans(backup_env)
+    backup_env.app(build_finish_script("mails", 2))
+    backup_env.export()
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+        call("PERSIST", "bull:mails:sturdis:removed")
+        if deletion == "flush":
+            backup_env.app("await (await queue('mails').getJob('11')).changeDelay(72e5);")
+            backup_env.catch_up()
+            call("FLUSHALL")
+        else:
+            evict_keys(backup_env.server, "bull:mails:delayed")
+    backup_env.export()
+    backup_env.restore_losses()
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    assert backup_env.unfinished("mails") == 12

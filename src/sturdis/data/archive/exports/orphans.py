@@ -50,7 +50,7 @@ class OrphanIndex:
     def _exported_orphans(self) -> Mapping[Queue, set[tuple[str, str]]]:
         """The ID and timestamp of each orphan in the export that recorded the deletion."""
         with suppress_codes(*UNREADABLE_ERROR_CODES):
-            if export := self._find_next_export():
+            if export := find_next_export(self._store, self._record):
                 orphans = {state.name: set[tuple[str, str]]() for state in export.queues}
                 for line, _content in storage.read_lines(self._store, export, self._checkpoint):
                     # A parent that has lost its set of children counts as an orphan.
@@ -60,12 +60,18 @@ class OrphanIndex:
                 return orphans
         return {}
 
-    def _find_next_export(self) -> ExportRecord | None:
-        deletion = self._record.accident
-        times = storage.list_objects(self._store).times
-        next_ms = next((time_ms for time_ms in times if time_ms > self._record.time_ms), None)
-        if deletion is None or next_ms is None:
-            return None
-        # The oldest exports are pruned first.
-        may_be_pruned = deletion.base_ms not in times and next_ms > deletion.noticed_ms
-        return None if may_be_pruned else storage.read_record(self._store, next_ms)
+
+def find_next_export(store: Store, record: ExportRecord) -> ExportRecord | None:
+    """Return the export that recorded a deletion, unless it has been pruned.
+
+    Raises:
+        ArchiveError: `archive.store`, or the export's record is unreadable.
+    """
+    deletion = record.accident
+    times = storage.list_objects(store).times
+    next_ms = next((time_ms for time_ms in times if time_ms > record.time_ms), None)
+    if deletion is None or next_ms is None:
+        return None
+    # The oldest exports are pruned first.
+    may_be_pruned = deletion.base_ms not in times and next_ms > deletion.noticed_ms
+    return None if may_be_pruned else storage.read_record(store, next_ms)

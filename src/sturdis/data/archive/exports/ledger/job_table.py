@@ -130,7 +130,7 @@ class JobTable:
             entry.cursor = state.before.last_event
             entry.newest_id = state.before.last_id
         self._unrestored_queues = {
-            name for loss in base.losses for name in loss.queues if name not in loss.back
+            name for loss in base.losses for name in {*loss.queues} - loss.restored_queues
         }
         self.lag_ms = 0
         """How long the oldest Bull change in the last segment waited to be stored."""
@@ -179,6 +179,8 @@ class JobTable:
                 )
                 if identity.has_finished_predecessor(line.state, line.fields):
                     entry.inheritors.add(row.lastrowid or 0)
+                if line.state == ORPHANED:
+                    entry.exported_orphans.add(row.lastrowid or 0)
                 continue
             if isinstance(line, QueueLine):
                 entry.major = line.major

@@ -97,6 +97,8 @@ class QueueEntry:
     """The IDs with later events than their `added` event, once any ID has been reused."""
     doubted: set[int] = field(default_factory=set)
     """The serial numbers of jobs whose last events may be another's. See `mistaken_identity`."""
+    exported_orphans: set[int] = field(default_factory=set)
+    """The serial numbers of the jobs that the export found in no state."""
     inheritors: set[int] = field(default_factory=set)
     """The serial numbers of new jobs whose ID also belongs to a finished job. See `stranded`."""
     completed_before_read: set[str] = field(default_factory=set)

@@ -94,11 +94,14 @@ class LossFindings(Struct, frozen=True):
             restored = set(before.get(loss.export_ms, ()))
             restored.update(name for name in loss.back if name not in self.hit)
             # The jobs of these queues now belong to a newer loss.
-            restored.update(name for time_ms, name in self.adopted if time_ms == loss.export_ms)
+            adopted = {name for time_ms, name in self.adopted if time_ms == loss.export_ms}
+            restored |= adopted
             restored_queues = tuple(name for name in loss.queues if name in restored)
             reopened = reopened_before.get(loss.export_ms)
             if not any(name in self.hit for name in reopened or ()):
                 reopened = loss.reopened
+            if reopened:
+                reopened = tuple(name for name in reopened if name not in adopted)
             settled.append(replace(loss, back=restored_queues, reopened=reopened))
         return tuple(settled)
 

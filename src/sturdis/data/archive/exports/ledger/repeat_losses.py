@@ -14,17 +14,19 @@ from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
-from sturdis.access.redis.client import RedisConnection, execute_batches
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import live, retention, storage
+from sturdis.data.archive.exports.ledger import restored_jobs
 from sturdis.data.archive.exports.ledger.job_table import (
     TERMINAL_STATES,
     JobTable,
     QueueChangedError,
 )
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.exports.ledger.restored_jobs import RestoredJob
 from sturdis.data.archive.exports.live import PairedServer
+from sturdis.data.archive.exports.orphans import OrphanIndex, find_next_export
 from sturdis.data.archive.exports.records import ExportQueueState, RecordedLoss
-from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, suppress_codes
@@ -44,7 +46,7 @@ def add_restored_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQ
         # A loss that 0.2.0 recorded has no file of its own.
         if not loss.noticed_ms:
             continue
-        for name in {*loss.queues}.difference(loss.back):
+        for name in {*loss.queues} - loss.restored_queues:
             entry = table.changed_entries.get(name)
             if entry is None or not _had_bulk_deletion(entry, now.get(name)):
                 continue
@@ -53,7 +55,7 @@ def add_restored_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQ
                     _was_restored_after_export(table, entry, line)
                     for line in _iter_restorable_lines(store, loss, name)
                 ):
-                    _add_to_table(table, entry, _iter_restorable_lines(store, loss, name))
+                    _add_to_table(table, entry, _iter_adopted_lines(store, table, entry, loss))
                     entry.adopted.add(loss.export_ms)
             except ArchiveError as error:
                 if error.code == "archive.store":
@@ -62,10 +64,10 @@ def add_restored_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQ
                 # `verify` reports.
 
 
-def add_drained_jobs(
+def add_marked_jobs(
     store: Store, table: JobTable, now: Mapping[Queue, ExportQueueState], server: PairedServer
 ) -> None:
-    """Add the restored jobs that a drain has deleted again, which leaves their markers behind.
+    """Add the restored jobs that a drain or an eviction has hit again, leaving their markers.
 
     Call this after `add_restored_jobs`.
 
@@ -74,24 +76,60 @@ def add_drained_jobs(
         QueueChangedError: Such a queue was assumed to be unchanged.
     """
     for loss in (loss for loss in table.base.losses if loss.noticed_ms and loss.file):
-        for name in {*loss.queues}.difference(loss.back):
+        for name in {*loss.queues} - loss.restored_queues:
             entry, state = table.entries.get(name), now.get(name)
-            if state is None or (entry and (entry.is_bull or _had_bulk_deletion(entry, state))):
+            if state is None or (entry and _had_bulk_deletion(entry, state)):
                 continue
-            if any(
-                gap.queue == name and gap.since_ms > loss.export_ms for gap in table.base.missed
-            ):
-                continue
-            with server.select(name) as (conn, queue), suppress_codes(*UNREADABLE_ERROR_CODES):
-                lines = _iter_restorable_lines(store, loss, name)
-                drained = _find_drained_jobs(conn, queue, loss, lines)
-                if drained and _has_events_since(conn, queue, _read_last_event(store, loss, name)):
+            with suppress_codes(*UNREADABLE_ERROR_CODES):
+                if lost_ids := _find_jobs_lost_again(store, table, server, loss, name):
                     entry = table.get_entry(name)
                     if entry.is_unchanged:
                         raise QueueChangedError
                     lines = _iter_restorable_lines(store, loss, name)
                     jobs = (line for line in lines if isinstance(line, JobLine))
-                    _add_to_table(table, entry, (job for job in jobs if job.id in drained))
+                    _add_to_table(table, entry, (job for job in jobs if job.id in lost_ids))
+
+
+def _find_jobs_lost_again(
+    store: Store, table: JobTable, server: PairedServer, loss: RecordedLoss, name: Queue
+) -> set[str]:
+    lines = _iter_restorable_lines(store, loss, name)
+    with server.select(name) as (conn, queue):
+        jobs, is_complete = restored_jobs.list_restored_jobs(conn, queue, loss.file, lines)
+        jobs = _exclude_later_losses(store, table, loss, name, jobs)
+        if not jobs:
+            return set()
+        lost_ids = restored_jobs.find_damaged_jobs(conn, queue, jobs)
+        entry = table.entries.get(name)
+        is_bull = (entry and entry.is_bull) or jobs[0].major == LEGACY_BULL_VERSION
+        gaps = (gap for gap in table.base.missed if gap.since_ms > loss.export_ms)
+        # Only complete events show that a job that is gone has not run.
+        if is_bull or any(gap.queue == name for gap in gaps):
+            return lost_ids
+        if not is_complete:  # the loss stays open, and keeps its own jobs
+            return lost_ids
+        drained = restored_jobs.find_drained_jobs(conn, queue, jobs)
+        if drained and _has_events_since(conn, queue, _read_last_event(store, loss, name)):
+            lost_ids |= drained
+    return lost_ids
+
+
+def _exclude_later_losses(
+    store: Store, table: JobTable, loss: RecordedLoss, name: Queue, jobs: list[RestoredJob]
+) -> list[RestoredJob]:
+    """Drop the jobs whose second loss is already recorded."""
+    for later in table.base.losses if jobs else ():
+        if later.export_ms > loss.export_ms and later.noticed_ms and name in later.queues:
+            lines = _iter_restorable_lines(store, later, name)
+            listed = {
+                (job.id, job.fields["timestamp"]) for job in lines if isinstance(job, JobLine)
+            }
+            jobs = [
+                job
+                for job in jobs
+                if listed.isdisjoint(((job.id, job.timestamp), (job.new_id, job.timestamp)))
+            ]
+    return jobs
 
 
 def add_requeued_jobs(table: JobTable, server: PairedServer, until_ms: int) -> None:
@@ -113,34 +151,6 @@ def add_requeued_jobs(table: JobTable, server: PairedServer, until_ms: int) -> N
                 table.update(entry, "line = ?, state = ?", "serial = ?", *values)
 
 
-def _find_drained_jobs(
-    conn: RedisConnection, queue: Queue, loss: RecordedLoss, lines: Iterator[QueueRecord]
-) -> set[str]:
-    """Return the jobs of a fully restored loss that have neither a hash nor a later event."""
-    if not (fields := history.read_restore_markers(conn, queue, loss.file)):
-        return set()
-    restored = {job for job, _timestamp in RestoreMarkers().read(fields.items())}
-    new_ids: dict[str, str] = {}
-    for job in (line for line in lines if isinstance(line, JobLine)):
-        if job.state == "active" or get_scheduler_prefix(to_bytes(job.id), job.fields):
-            continue
-        # Bull has no events. A partly restored loss stays open, and keeps its own jobs.
-        if job.major == LEGACY_BULL_VERSION or to_bytes(job.id) not in restored:
-            return set()
-        if fields.get(to_bytes(f"{job.id}@{job.fields['timestamp']}@{loss.file}")) != b"replaced":
-            new_ids[job.id] = Conflict.from_job(job).new_id
-    if not (missing := _filter_missing(conn, queue, new_ids)):
-        return set()
-    for event in events.read(conn, queue):
-        if event.kind == "cleaned" and event.fields.get(b"count") != b"0":
-            return set()
-        # A restore emits no event, so these are from before the loss, or belong to a new job.
-        if event.kind not in ("added", "waiting", "delayed"):
-            job_id = to_text(event.job or b"")
-            missing -= {job_id, job_id.rpartition("-")[0]}
-    return missing
-
-
 def _read_last_event(store: Store, loss: RecordedLoss, name: Queue) -> str:
     states = storage.read_loss_record(store, loss).queues
     return next((state.progress.last_event for state in states if state.name == name), "")
@@ -154,16 +164,6 @@ def _has_events_since(conn: RedisConnection, queue: Queue, last_event: str) -> b
     return not progress.last_event or progress.is_untrimmed
 
 
-def _filter_missing(conn: RedisConnection, queue: Queue, new_ids: Mapping[str, str]) -> set[str]:
-    """Return the jobs that have no hash under their old or new ID."""
-    reads = (
-        [("EXISTS", queue.key(to_bytes(old)), queue.key(to_bytes(new)))]
-        for old, new in new_ids.items()
-    )
-    replies = zip(new_ids, execute_batches(conn, reads), strict=True)
-    return {job for job, (hashes,) in replies if not hashes}
-
-
 def _had_bulk_deletion(entry: QueueEntry, now: ExportQueueState | None) -> bool:
     if now is None or any(gap.is_data_loss for gap in entry.gaps):
         return True
@@ -173,12 +173,52 @@ def _had_bulk_deletion(entry: QueueEntry, now: ExportQueueState | None) -> bool:
 
 def _iter_restorable_lines(store: Store, loss: RecordedLoss, name: Queue) -> Iterator[QueueRecord]:
     """Yield the lines that a restore of this loss writes to a queue, except finished jobs."""
-    for line, _content in storage.read_lines(store, storage.read_loss_record(store, loss)):
+    record = storage.read_loss_record(store, loss)
+    orphans = OrphanIndex(store, record)
+    for line, _content in storage.read_lines(store, record):
         is_left_out = isinstance(line, JobLine) and (
             line.state in TERMINAL_STATES or line.doubt not in ("", "may_have_run")
         )
-        if get_line_queue(line) == name and not is_left_out:
+        if get_line_queue(line) != name or is_left_out:
+            continue
+        # A reopened queue gets only its orphans back.
+        if name not in loss.back or (
+            isinstance(line, JobLine) and orphans.was_orphaned(line) is not False
+        ):
             yield line
+
+
+def _iter_adopted_lines(
+    store: Store, table: JobTable, entry: QueueEntry, loss: RecordedLoss
+) -> Iterator[QueueRecord]:
+    """Yield the restorable lines, except for orphans that had run by the time of the export."""
+    has_kept_hashes = _has_kept_hashes(store, table, entry, loss)
+    for line in _iter_restorable_lines(store, loss, entry.name):
+        if not (isinstance(line, JobLine) and line.was_orphaned) or _find_job_row(
+            table, entry, line
+        ):
+            yield line
+        elif not has_kept_hashes:  # the export lacks it, so it has run or lost its hash too
+            yield replace(line, doubt="may_have_run")
+
+
+def _has_kept_hashes(store: Store, table: JobTable, entry: QueueEntry, loss: RecordedLoss) -> bool:
+    """Return whether only workers and users can have deleted jobs between a loss and the export."""
+    first = None
+    with suppress_codes(*UNREADABLE_ERROR_CODES):
+        first = find_next_export(store, storage.read_loss_record(store, loss))
+    if first is None or entry.exported is None:
+        return False
+    counters = table.base.counters
+    states = (state for state in first.queues if state.name == entry.name)
+    return (
+        counters.run_ids == first.counters.run_ids
+        and counters.evictions_since(first.counters) == 0
+        and counters.flushes_since(first.counters) == 0
+        and any(
+            not retention.was_deleted(state.progress, entry.exported.progress) for state in states
+        )
+    )
 
 
 def _find_job_row(
@@ -195,9 +235,11 @@ def _find_job_row(
 def _was_restored_after_export(table: JobTable, entry: QueueEntry, line: QueueRecord) -> bool:
     """Return whether the change log shows that a job was restored after the export."""
     row = _find_job_row(table, entry, line) if isinstance(line, JobLine) else None
-    # The loss is still open, so an exported job must come from a partial restore.
-    condition = "serial = ? AND NOT is_exported"
-    return row is not None and table.select(entry, "1", condition, row[0]).fetchone() is not None
+    if row is None:
+        return False
+    # The loss is still open, so any other exported job must come from a partial restore.
+    is_back = f"state != '{ORPHANED}'" if row[0] in entry.exported_orphans else "NOT is_exported"
+    return table.select(entry, "1", f"serial = ? AND {is_back}", row[0]).fetchone() is not None
 
 
 def _add_to_table(table: JobTable, entry: QueueEntry, lines: Iterator[QueueRecord]) -> None:
@@ -213,3 +255,8 @@ def _add_to_table(table: JobTable, entry: QueueEntry, lines: Iterator[QueueRecor
             identity = map(to_bytes, (line.id, line.fields["timestamp"]))
             content = (export_format.encode(line), bool(line.dependencies))
             table.update(entry, changes, "serial = ?", *identity, *content, row[0])
+        else:  # the restore has put an exported orphan back into its state
+            values = (export_format.encode(replace(line, was_orphaned=False)), line.state, row[0])
+            table.update(
+                entry, "line = ?, state = ?", f"serial = ? AND state = '{ORPHANED}'", *values
+            )

@@ -1,0 +1,117 @@
+"""Checks on the live server whether the jobs of a restored loss are still intact."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import NamedTuple
+
+from sturdis.access.bullmq import events, history, reader
+from sturdis.access.bullmq.export_format import JobLine, QueueRecord
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.redis.client import RedisConnection, execute_batches
+from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+
+
+class RestoredJob(NamedTuple):
+    """What identifies a restored job on the server."""
+
+    id: str
+    new_id: str
+    """The ID that it has if its own was in use."""
+    timestamp: str
+    major: int | None
+
+    @property
+    def ids(self) -> tuple[bytes, bytes]:
+        """Its old and its new ID."""
+        return to_bytes(self.id), to_bytes(self.new_id)
+
+
+class _Hashes(NamedTuple):
+    """What is stored under a restored job's two IDs."""
+
+    unfinished_id: bytes | None
+    """The ID under which the job has its hash, unless it has finished or has none."""
+    empty_ids: tuple[bytes, ...]
+    """The IDs that have no job, if this job has no hash either."""
+
+
+def list_restored_jobs(
+    conn: RedisConnection, queue: Queue, file: str, lines: Iterator[QueueRecord]
+) -> tuple[list[RestoredJob], bool]:
+    """Return the restored jobs of a loss, and whether it has no others left to restore."""
+    if not (fields := history.read_restore_markers(conn, queue, file)):
+        return [], False
+    marked = {job for job, _timestamp in RestoreMarkers().read(fields.items())}
+    requeued = history.parse_requeue_marks(
+        (to_text(name), to_text(value)) for name, value in fields.items()
+    )
+    jobs = []
+    is_complete = True
+    for line in (line for line in lines if isinstance(line, JobLine)):
+        if line.state == "active" or get_scheduler_prefix(to_bytes(line.id), line.fields):
+            continue
+        new_id = Conflict.from_job(line).new_id
+        job = RestoredJob(line.id, new_id, line.fields["timestamp"], line.major)
+        if to_bytes(job.id) not in marked:
+            is_complete &= (job.id, job.timestamp) in requeued
+        elif fields.get(to_bytes(f"{job.id}@{job.timestamp}@{file}")) != b"replaced":
+            jobs.append(job)
+    return jobs, is_complete
+
+
+def find_drained_jobs(conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]) -> set[str]:
+    """Return the jobs that have neither a hash nor a later event. Only BullMQ has events."""
+    reads = ([("EXISTS", queue.key(job.ids[0]), queue.key(job.ids[1]))] for job in jobs)
+    replies = zip(jobs, execute_batches(conn, reads), strict=True)
+    missing = {job.id for job, (hashes,) in replies if not hashes}
+    for event in events.read(conn, queue) if missing else ():
+        if event.kind == "cleaned" and event.fields.get(b"count") != b"0":
+            return set()
+        # A restore emits no event, so these are from before the loss, or belong to a new job.
+        if event.kind not in ("added", "waiting", "delayed"):
+            job_id = to_text(event.job or b"")
+            missing -= {job_id, job_id.rpartition("-")[0]}
+    return missing
+
+
+def find_damaged_jobs(conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]) -> set[str]:
+    """Return the unfinished jobs that have a hash but no state, or a state but no hash."""
+    before = _read_hashes(conn, queue, jobs)
+    unlisted = {hashes.unfinished_id for hashes in before.values()}
+    empty_ids = {*chain.from_iterable(hashes.empty_ids for hashes in before.values())}
+    dangling = set()
+    for page in reader.scan_state_ids(conn, queue, FINISHED_STATES) if jobs else ():
+        unlisted.difference_update(page)
+        dangling |= empty_ids.intersection(page)
+    suspects = [
+        job
+        for job, hashes in before.items()
+        if (hashes.unfinished_id and hashes.unfinished_id in unlisted)
+        or not dangling.isdisjoint(hashes.empty_ids)
+    ]
+    # A job that has finished or was added during the scan is not damaged.
+    after = _read_hashes(conn, queue, suspects)
+    return {job.id for job in suspects if after[job] == before[job]}
+
+
+def _read_hashes(
+    conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]
+) -> Mapping[RestoredJob, _Hashes]:
+    reads = (
+        [("HMGET", queue.key(name), "timestamp", "finishedOn") for name in job.ids] for job in jobs
+    )
+    replies = zip(jobs, execute_batches(conn, reads), strict=True)
+    return {job: _classify_hashes(job, hashes) for job, hashes in replies}
+
+
+def _classify_hashes(job: RestoredJob, replies: Iterable[object]) -> _Hashes:
+    empty_ids = []
+    for name, reply in zip(job.ids, replies, strict=True):
+        match reply:
+            case (bytes(timestamp), finished) if to_text(timestamp) == job.timestamp:
+                return _Hashes(name if finished is None else None, ())
+            case (None, _):
+                empty_ids.append(name)
+    return _Hashes(None, tuple(empty_ids))
