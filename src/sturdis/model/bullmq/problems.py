@@ -267,7 +267,7 @@ DESCRIPTIONS: Mapping[ProblemKind, ProblemDescription] = {
     ProblemKind.NO_CHILDREN: ProblemDescription(
         ProblemSeverity.JOBS,
         "{count} parent|parents in {queue} is|are waiting, but no children are pending",
-        f"{_STUCK_PARENTS_MESSAGE} If their sets of children were evicted or deleted, restoring "
+        f"{_STUCK_PARENTS_MESSAGE} If their sets of children were evicted, restoring "
         "their queue from a backup can link the children again.",
         (
             (_RELEASE_PARENTS_FIX[0], "run the parents, even if they lack results"),

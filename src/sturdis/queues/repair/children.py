@@ -1,21 +1,21 @@
 """Finds orphaned parents that still have children, although their sets of children were deleted."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import (
-    Command,
     RedisConnection,
     RefusedError,
     execute_batches,
     execute_pipeline,
+    info,
     scan_batches,
 )
 from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import Reply, as_int
+from sturdis.model.replies import Command, Reply, as_int, get_int_field
 from sturdis.queues.check.run import CheckSession
 
 
@@ -47,12 +47,18 @@ class ChildIndex:
             for child_queue, child in self._children.get(queue.key(job), ())
         ]
         lacking = {*self._iter_parents_with_pending_children(queue, links)}
-        if self._is_complete:
+        if self._is_complete and not self._may_have_evicted_sets(queue):
             return lacking
-        # A job with results is a parent, and its other children may be in an unreadable queue.
+        # A job with results is a parent. Its other children may be unreadable, or may have
+        # completed and been removed after its set was evicted.
         reads = [("EXISTS", queue.key(job) + b":processed") for job in candidates]
         results = self._checked.masters.execute_per_queue({queue: reads})[queue]
         return lacking | {job for job, exists in zip(candidates, results, strict=True) if exists}
+
+    def _may_have_evicted_sets(self, queue: Queue) -> bool:
+        stats = info(self._checked.masters.get_connection(queue), "stats")
+        # One eviction is explained by the state that the orphans have lost.
+        return isinstance(stats, Mapping) and get_int_field(stats, "evicted_keys") > 1
 
     def _iter_parents_with_pending_children(
         self, queue: Queue, links: list[tuple[bytes, Queue, bytes]]

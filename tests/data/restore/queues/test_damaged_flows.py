@@ -7,45 +7,23 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.backup_sites import ExportsEnv, JournalEnv, StreamEnv, build_finish_script
+from tests.support.damaged_flows import (
+    CHILDREN,
+    WAITING_PARENTS,
+    add_flow,
+    assert_parent_is_ready,
+    finish_children,
+    requeue_orphans,
+)
 from tests.support.evictions import evict_keys
-from tests.support.running import sturdis
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
-
-CHILDREN = "bull:reports:report:dependencies"
-RESULTS = "bull:reports:report:processed"
-WAITING_PARENTS = "bull:reports:waiting-children"
 
 
 @pytest.fixture
 def backup_env(request, tmp_path):
     with ExitStack() as stack:
         yield getattr(request, "param", ExportsEnv)(tmp_path, stack)
-
-
-def add_flow(backup_env, completed=0, **options):
-    children = [
-        {"name": "job", "queueName": "parts", "opts": {"jobId": job, "removeOnComplete": True}}
-        for job in "abc"
-    ]
-    options["jobId"] = "report"
-    flow = {"name": "job", "queueName": "reports", "opts": options, "children": children}
-    other_job = "await add('parts', { jobId: 'other', delay: 36e5 });"
-    finish = build_finish_script("parts", completed)
-    backup_env.app(f"await flows.add({json.dumps(flow)}); {other_job} {finish}")
-
-
-def finish_children(backup_env):
-    if waiting := backup_env.server.call("LLEN", "bull:parts:wait"):
-        backup_env.app(build_finish_script("parts", waiting))
-
-
-def assert_parent_is_ready(backup_env):
-    backup_env.restart(backup_env.save())
-    call = backup_env.server.call
-    assert backup_env.unfinished("reports") + call("ZCARD", "bull:reports:prioritized") == 1
-    assert not call("EXISTS", WAITING_PARENTS)
-    assert call("HLEN", RESULTS) == 3
 
 
 @pytest.mark.parametrize("completed", [0, 1])
@@ -110,11 +88,6 @@ def test_parent_does_not_hang_silently_if_its_children_are_only_a_possible_loss(
     assert "1 parent job (reports report) can never run" in problem
 
 
-def requeue_orphans(backup_env, *queues):
-    args = (backup_env.url, *queues, "--lost-jobs", "requeue", "--yes")
-    return sturdis("queues", "repair", *args, cwd=backup_env.folder)
-
-
 def test_repair_releases_an_orphaned_parent_that_has_all_results(backup_env):
     add_flow(backup_env)
     backup_env.server.call("DEL", WAITING_PARENTS)
@@ -145,6 +118,17 @@ def test_repair_does_not_run_an_orphaned_parent_before_its_children(
     assert backup_env.server.call("ZRANGE", WAITING_PARENTS, 0, -1) == (b"report",)
     assert repair.returncode == 1
     assert "no children are pending" in repair.stdout
+
+
+@pytest.mark.parametrize("keys", [[WAITING_PARENTS], [CHILDREN, WAITING_PARENTS]])
+def test_repair_holds_a_parent_whose_removed_children_may_have_left_no_result(backup_env, keys):
+    add_flow(backup_env, completed=1)
+    evict_keys(backup_env.server, *keys)
+    finish_children(backup_env)
+    repair = requeue_orphans(backup_env)
+    is_held = CHILDREN in keys
+    assert backup_env.server.call("ZCARD", WAITING_PARENTS) == is_held
+    assert ("no children are pending" in repair.stdout) == is_held
 
 
 @pytest.mark.parametrize("is_restricted", [False, True])
