@@ -341,3 +341,16 @@ def test_second_loss_after_a_repair_and_a_restore_repeats_no_job(backup_env, del
     backup_env.restore_losses()
     assert list_old_jobs(backup_env) == [*range(1, 13)]
     assert backup_env.unfinished("mails") == 12
+
+
+@pytest.mark.tier("older-bullmq")
+def test_restored_bull_job_that_fails_by_stalling_is_not_lost_again(backup_env):
+    backup_env.app(build_add_script("mails", 2), "bull")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    # Bull's check for stalled jobs fails a job without setting `finishedOn`.
+    job = backup_env.server.call("RPOP", "bull:mails:wait")
+    backup_env.server.call("ZADD", "bull:mails:failed", 1, job)
+    backup_env.export()
+    assert backup_env.losses() == []

@@ -99,9 +99,15 @@ def _find_jobs_lost_again(
         jobs = _exclude_later_losses(store, table, loss, name, jobs)
         if not jobs:
             return set()
-        lost_ids = restored_jobs.find_damaged_jobs(conn, queue, jobs)
         entry = table.entries.get(name)
         is_bull = (entry and entry.is_bull) or jobs[0].major == LEGACY_BULL_VERSION
+        counters = live.read_counters(server.masters)
+        has_evictions = bool(counters.evictions_since(table.base.counters))
+        lost_ids = set()
+        if has_evictions or is_bull:  # Bull's `empty` orphans the delayed jobs
+            lost_ids = restored_jobs.find_damaged_jobs(
+                conn, queue, jobs, has_evictions=has_evictions
+            )
         gaps = (gap for gap in table.base.missed if gap.since_ms > loss.export_ms)
         # Only complete events show that a job that is gone has not run.
         if is_bull or any(gap.queue == name for gap in gaps):
@@ -237,9 +243,13 @@ def _was_restored_after_export(table: JobTable, entry: QueueEntry, line: QueueRe
     row = _find_job_row(table, entry, line) if isinstance(line, JobLine) else None
     if row is None:
         return False
-    # The loss is still open, so any other exported job must come from a partial restore.
-    is_back = f"state != '{ORPHANED}'" if row[0] in entry.exported_orphans else "NOT is_exported"
-    return table.select(entry, "1", f"serial = ? AND {is_back}", row[0]).fetchone() is not None
+    if row[0] in entry.exported_orphans:
+        # After a deletion or missed events, the events with its ID may be a new job's.
+        first_gap = min((gap.step for gap in entry.gaps), default=table.step + 1)
+        condition = f"state != '{ORPHANED}' AND step < {first_gap}"
+    else:  # the loss is still open, so an exported job must come from a partial restore
+        condition = "NOT is_exported"
+    return table.select(entry, "1", f"serial = ? AND {condition}", row[0]).fetchone() is not None
 
 
 def _add_to_table(table: JobTable, entry: QueueEntry, lines: Iterator[QueueRecord]) -> None:

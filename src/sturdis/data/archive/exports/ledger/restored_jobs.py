@@ -9,8 +9,14 @@ from sturdis.access.bullmq.export_format import JobLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.redis.client import RedisConnection, execute_batches
 from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
-from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Command, Reply
+
+_SCAN_PASSES = 2
+"""A job that moves against the direction of a scan is missed by it."""
+
+_HASH_FIELDS = ("timestamp", "finishedOn", "processedOn", "attemptsMade", "atm", "delay")
 
 
 class RestoredJob(NamedTuple):
@@ -31,10 +37,12 @@ class RestoredJob(NamedTuple):
 class _Hashes(NamedTuple):
     """What is stored under a restored job's two IDs."""
 
-    unfinished_id: bytes | None
+    unfinished_id: bytes | None = None
     """The ID under which the job has its hash, unless it has finished or has none."""
-    empty_ids: tuple[bytes, ...]
-    """The IDs that have no job, if this job has no hash either."""
+    progress: Sequence[Reply] = ()
+    """The fields of that hash that change when the job moves."""
+    empty_ids: tuple[bytes, ...] = ()
+    """The IDs that have no job and that the application cannot reuse, if this job has no hash."""
 
 
 def list_restored_jobs(
@@ -76,42 +84,45 @@ def find_drained_jobs(conn: RedisConnection, queue: Queue, jobs: Sequence[Restor
     return missing
 
 
-def find_damaged_jobs(conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]) -> set[str]:
-    """Return the unfinished jobs that have a hash but no state, or a state but no hash."""
-    before = _read_hashes(conn, queue, jobs)
-    unlisted = {hashes.unfinished_id for hashes in before.values()}
-    empty_ids = {*chain.from_iterable(hashes.empty_ids for hashes in before.values())}
-    dangling = set()
-    for page in reader.scan_state_ids(conn, queue, FINISHED_STATES) if jobs else ():
-        unlisted.difference_update(page)
-        dangling |= empty_ids.intersection(page)
-    suspects = [
-        job
-        for job, hashes in before.items()
-        if (hashes.unfinished_id and hashes.unfinished_id in unlisted)
-        or not dangling.isdisjoint(hashes.empty_ids)
-    ]
-    # A job that has finished or was added during the scan is not damaged.
-    after = _read_hashes(conn, queue, suspects)
-    return {job.id for job in suspects if after[job] == before[job]}
+def find_damaged_jobs(
+    conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob], *, has_evictions: bool
+) -> set[str]:
+    """Return the unfinished jobs that have no state, or whose hash was evicted from under it."""
+    suspects = _read_hashes(conn, queue, jobs)
+    for _pass in range(_SCAN_PASSES):
+        unlisted = {hashes.unfinished_id for hashes in suspects.values()} - {None}
+        empty_ids = {*chain.from_iterable(hashes.empty_ids for hashes in suspects.values())}
+        dangling = set()
+        for page in reader.scan_state_ids(conn, queue, ("completed",)) if suspects else ():
+            unlisted.difference_update(page)
+            dangling |= empty_ids.intersection(page if has_evictions else ())
+        damaged = [
+            job
+            for job, hashes in suspects.items()
+            if hashes.unfinished_id in unlisted or not dangling.isdisjoint(hashes.empty_ids)
+        ]
+        # A job that has moved during the scan is not damaged.
+        after = _read_hashes(conn, queue, damaged)
+        suspects = {job: after[job] for job in damaged if after[job] == suspects[job]}
+    return {job.id for job in suspects}
 
 
 def _read_hashes(
     conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]
 ) -> Mapping[RestoredJob, _Hashes]:
-    reads = (
-        [("HMGET", queue.key(name), "timestamp", "finishedOn") for name in job.ids] for job in jobs
+    reads: Iterator[list[Command]] = (
+        [("HMGET", queue.key(name), *_HASH_FIELDS) for name in job.ids] for job in jobs
     )
     replies = zip(jobs, execute_batches(conn, reads), strict=True)
     return {job: _classify_hashes(job, hashes) for job, hashes in replies}
 
 
-def _classify_hashes(job: RestoredJob, replies: Iterable[object]) -> _Hashes:
+def _classify_hashes(job: RestoredJob, replies: Iterable[Reply]) -> _Hashes:
     empty_ids = []
     for name, reply in zip(job.ids, replies, strict=True):
         match reply:
-            case (bytes(timestamp), finished) if to_text(timestamp) == job.timestamp:
-                return _Hashes(name if finished is None else None, ())
-            case (None, _):
+            case (bytes(timestamp), finished, *progress) if to_text(timestamp) == job.timestamp:
+                return _Hashes(name, progress) if finished is None else _Hashes()
+            case (None, *_) if name.isdigit() or to_text(name) == job.new_id:
                 empty_ids.append(name)
-    return _Hashes(None, tuple(empty_ids))
+    return _Hashes(empty_ids=tuple(empty_ids))
