@@ -114,6 +114,11 @@ class LostQueue(Struct, omit_defaults=True):
         """The number of jobs that are still missing."""
         return sum(self.by_timestamp.values()) + len(self.by_id) + len(self.schedulers)
 
+    @property
+    def stuck_ids(self) -> set[bytes]:
+        """The lost jobs that kept their hash."""
+        return self.orphans | self.childless
+
     def add(self, job: bytes, timestamp: int, *, is_ordinary: bool = False) -> None:
         """Count a job as lost. `is_ordinary` means that no scheduler has created it."""
         # An application that sets `timestamp` itself can give a new job the same one.

@@ -5,7 +5,8 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.data.archive.stream.loss import state_keys
-from tests.data.restore.queues.test_damaged_flows import (
+from tests.support.backup_sites import StreamEnv, build_add_script, build_finish_script
+from tests.support.damaged_flows import (
     CHILDREN,
     WAITING_PARENTS,
     add_flow,
@@ -13,7 +14,6 @@ from tests.data.restore.queues.test_damaged_flows import (
     finish_children,
     requeue_orphans,
 )
-from tests.support.backup_sites import StreamEnv, build_add_script, build_finish_script
 from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
@@ -164,3 +164,54 @@ def test_deleting_the_set_of_completed_jobs_is_no_loss(backup_env):
     with backup_env.backed_up():
         backup_env.server.call("DEL", "bull:mails:completed", "bull:mails:delayed")
     assert backup_env.losses() == []
+
+
+def test_orphans_do_not_hide_the_loss_of_other_jobs_with_their_timestamp(backup_env):
+    jobs = "[0, 0, 36e5, 36e5].map((delay) => ({ name: 'job', opts: { delay, timestamp } }))"
+    backup_env.app(f"const timestamp = Date.now(); await queue('mails').addBulk({jobs});")
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait")
+        evict_keys(backup_env.server, "bull:mails:1", "bull:mails:2")
+        backup_env.server.call("FLUSHALL")
+    assert backup_env.losses() == [({"mails": 2}, False)] * 2
+
+
+def test_restore_closes_the_loss_of_an_active_job(backup_env):
+    start_job = "await new library.Worker('mails', null, { connection }).getNextJob('token');"
+    backup_env.app(build_add_script("mails", 1) + start_job)
+    with backup_env.backed_up():
+        backup_env.server.call("DEL", "bull:mails:active", "bull:mails:1:lock")
+        backup_env.catch_up()
+        assert backup_env.losses() == [({"mails": 1}, False)]
+        backup_env.restore_losses()
+    assert backup_env.losses() == []
+    assert backup_env.server.call("ZCARD", "bull:mails:failed") == 1
+
+
+@pytest.mark.parametrize(
+    ("package", "add", "remove"),
+    [
+        ("bullmq", "add('job', {}, { delay: 36e5 })", "remove('1')"),
+        (
+            "bullmq",
+            "upsertJobScheduler('daily', { pattern: '0 0 1 1 *' })",
+            "removeJobScheduler('daily')",
+        ),
+        pytest.param(
+            "bull",
+            "add('job', {}, { repeat: { cron: '0 0 1 1 *' } })",
+            "removeRepeatable('job', { cron: '0 0 1 1 *' })",
+            marks=pytest.mark.tier("older-bullmq"),
+        ),
+    ],
+)
+def test_orphan_that_the_application_removes_is_not_lost(backup_env, package, add, remove):
+    backup_env.app(f"await queue('mails').{add};", package)
+    with backup_env.backed_up():
+        backup_env.server.call("DEL", "bull:mails:delayed")
+        backup_env.catch_up()
+        assert backup_env.losses() == [({"mails": 1}, False)]
+        backup_env.app(f"await queue('mails').{remove};", package)
+        backup_env.catch_up()
+        status = backup_env.status()
+    assert status["problems"] == status["closed_losses"] == []

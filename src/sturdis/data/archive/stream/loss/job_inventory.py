@@ -59,6 +59,9 @@ _JOB_FIELDS = frozenset(
 )
 _MAX_DIGITS = 18
 
+HASH_WRITE_COMMANDS = (b"HSET", b"HMSET", b"HSETNX")
+"""HSETNX is replicated only if it has set its field."""
+
 COMPLETED = 1
 FAILED = 2
 
@@ -110,7 +113,7 @@ def get_job_timestamp(fields: Mapping[bytes, bytes]) -> int | None:
 
 def extract_hash_fields(name: bytes, words: Sequence[bytes]) -> Mapping[bytes, bytes]:
     """Return the fields that a command writes to a hash."""
-    if name in (b"HSET", b"HMSET"):
+    if name in HASH_WRITE_COMMANDS:
         return dict(zip(words[2::2], words[3::2], strict=False))
     if name == b"RESTORE" and words[3][0] in HASH_TYPES:
         return SnapshotKey.from_dump(words[3]).fields()
@@ -192,7 +195,7 @@ class JobInventory:
         key = args[1] if len(args) > 1 else b""
         if name == b"SET" and key in (_SPARE_DB_KEY, _STAGING_DB_KEY):
             self._mark_staging_db(db, key, args[2])
-        elif name in (b"HSET", b"HMSET"):
+        elif name in HASH_WRITE_COMMANDS:
             self._set_fields(db, key, extract_hash_fields(name, args))
         elif name == b"XADD" and key.endswith(b":events"):
             self._add_event(db, key, _parse_entry_id(args))
@@ -420,7 +423,7 @@ class JobInventory:
             return
         if not lost.has_older_marks:
             lost.apply_restore_markers(self.iter_marks(queue))
-        stuck_ids = lost.orphans | lost.childless
+        stuck_ids = lost.stuck_ids
         stuck_schedulers = {*filter(None, map(losses.get_scheduler_prefix, stuck_ids))}
         for job in self.jobs(queue):
             if job.id in stuck_ids and not job.is_finished:

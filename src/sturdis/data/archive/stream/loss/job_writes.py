@@ -45,7 +45,8 @@ class RestoredJobTracker:
 
     def process_unit(self, unit: WriteUnit) -> None:
         """Mark the jobs that a command or transaction brings back."""
-        writes = [write for write in unit.writes if write[1] in (b"HSET", b"HMSET", b"RESTORE")]
+        names = (*job_inventory.HASH_WRITE_COMMANDS, b"RESTORE")
+        writes = [write for write in unit.writes if write[1] in names]
         for write in sorted(
             writes, key=lambda write: not write[2][1].endswith(RESTORE_MARKERS_SUFFIX)
         ):

@@ -366,7 +366,7 @@ class _ChainReviewer:
         for loss in self._review.losses:
             for lost in loss.queues:
                 after = self._get_inventory_at(offset)
-                if lost.orphans or lost.childless:
+                if lost.stuck_ids:
                     states = self._get_states_at(offset)
                     stuck_jobs.subtract_requeued_jobs(lost, loss.time_ms, after, states)
                 after.subtract_present_jobs(lost)
@@ -374,8 +374,8 @@ class _ChainReviewer:
     def _list_lost_queues(self) -> list[LostQueue]:
         return [queue for loss in self._review.losses for queue in loss.queues]
 
-    def _exclude_listed_jobs(self, lost: LostQueue) -> LostQueue:
-        return stuck_jobs.exclude_listed_jobs(lost, self._list_lost_queues())
+    def _exclude_listed_jobs(self, lost: LostQueue, before: JobInventory) -> LostQueue:
+        return stuck_jobs.exclude_listed_jobs(lost, before, self._list_lost_queues())
 
     def _add_loss(self, loss: StreamLoss) -> None:
         if not loss.queues and not loss.unknown:
@@ -493,7 +493,8 @@ class _ChainReviewer:
                 job_inventory.find_lost_jobs(queue, before, after, comparisons[queue])
                 for queue in matching
             )
-            if missing := [part for part in map(self._exclude_listed_jobs, lost) if part.jobs]:
+            unlisted = (self._exclude_listed_jobs(part, before) for part in lost)
+            if missing := [part for part in unlisted if part.jobs]:
                 self._add_loss(replace(loss, queues=missing, unknown=unknown))
         lost_queues = (queue for queue in queues if verdicts[queue] == "lost")
         self._record_failed_job_loss(
@@ -652,7 +653,7 @@ class _ChainReviewer:
                     db = queue.db or 0
                     if (is_all or (b"FLUSHDB", db) in flushed) and db not in before.staging:
                         lost = job_inventory.find_lost_jobs(queue, before)
-                        loss.queues.append(self._exclude_listed_jobs(lost))
+                        loss.queues.append(self._exclude_listed_jobs(lost, before))
                         failed[queue] = job_inventory.count_failed(queue, before)
         except _UnreadableError as error:
             loss.queues = []
@@ -667,6 +668,8 @@ class _ChainReviewer:
             queue = queue_from_base(deletion.base, deletion.db or None)
             if queue is None:
                 continue
+            if deletion.kind == "remove":
+                self._subtract_removed_jobs(unit, queue)
             if not deletion.may_lose_jobs:
                 logger.debug(
                     "%s: %s is deliberate, or took no unfinished job", queue, deletion.kind
@@ -703,6 +706,15 @@ class _ChainReviewer:
                 has_lost = True
         return has_lost
 
+    def _subtract_removed_jobs(self, unit: WriteUnit, queue: Queue) -> None:
+        for loss in self._review.losses:
+            for lost in loss.queues:
+                if lost.queue == queue and (lost.orphans or lost.childless):
+                    missing = lost.jobs
+                    writes = self._detector.group_by_queue(unit)[queue.db or 0, queue.base_bytes]
+                    stuck_jobs.subtract_removed_jobs(lost, writes)
+                    loss.total_jobs -= missing - lost.jobs
+
     def _find_lost_jobs(self, unit: WriteUnit, deletion: Deletion, queue: Queue) -> LostQueue:
         """Return the jobs that a deletion takes, and track those that it puts at risk."""
         writes = self._detector.group_by_queue(unit)[queue.db or 0, deletion.base]
@@ -716,7 +728,7 @@ class _ChainReviewer:
                 self._review.above_counter.append(jobs)
             if deletion.may_leave_stuck_jobs:
                 stuck_jobs.add_stuck_jobs(lost, before, self._get_states_at(unit.offset), keys)
-        return self._exclude_listed_jobs(lost)
+            return self._exclude_listed_jobs(lost, before)
 
     def _find_event(self, unit: WriteUnit, deletion: Deletion) -> DeletionEvent:
         """Return the event (such as an obliterate) that a deletion belongs to."""

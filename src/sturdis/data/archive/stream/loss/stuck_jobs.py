@@ -6,10 +6,13 @@ An orphan has lost its list or sorted set. A childless parent has lost its set o
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from sturdis.access.bullmq import history
-from sturdis.data.archive.losses import LostQueue
+from sturdis.data.archive.losses import LostQueue, get_scheduler_prefix
 from sturdis.data.archive.stream.loss.deletions import CHILDREN_SUFFIX, UNFINISHED_KEYS
 from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
+from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
+from sturdis.data.archive.stream.parsing import WriteCommand
+from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_int
@@ -39,13 +42,28 @@ def add_stuck_jobs(
                 stuck_ids.add(job.id)
 
 
-def exclude_listed_jobs(lost: LostQueue, earlier: Iterable[LostQueue]) -> LostQueue:
+def exclude_listed_jobs(
+    lost: LostQueue, before: JobInventory, earlier: Iterable[LostQueue]
+) -> LostQueue:
     """Remove the jobs that have only now lost their hash, and that an earlier loss has as stuck."""
     for other in (other for other in earlier if other.queue == lost.queue):
-        for job in (other.orphans | other.childless) - lost.orphans - lost.childless:
-            if job in other.by_id:
-                lost.mark_present(job, other.by_id[job])
+        for job_id in other.stuck_ids - lost.stuck_ids:
+            job = before.get_job(lost.queue, job_id)
+            if job and job.timestamp == other.by_id.get(job_id):
+                lost.mark_present(job.id, job.timestamp)
     return lost
+
+
+def subtract_removed_jobs(lost: LostQueue, writes: Sequence[WriteCommand]) -> None:
+    """Drop the stuck jobs that the application removes, alone or with their scheduler."""
+    removed = lost.stuck_ids.intersection(list_deleted_keys(writes))
+    schedulers = [args[2] for _db, _name, args in writes if args[:2] == [b"ZREM", b"repeat"]]
+    for job in filter(get_scheduler_prefix, lost.stuck_ids) if schedulers else ():
+        due_ms = as_int(job.rpartition(b":")[2])
+        if any(job in next_job_ids(name, due_ms) for name in schedulers):
+            removed.add(job)
+    for job in removed:
+        lost.mark_present(job, lost.by_id.get(job, 0))
 
 
 def subtract_requeued_jobs(
