@@ -38,6 +38,17 @@ def has_exited(pid: int) -> bool:
         return True
 
 
+def is_suspended(pid: int) -> bool:
+    """Return whether a signal has stopped all threads of a process."""
+    if tiers.missing("proc"):
+        return _output("ps", "-o", "stat=", "-p", str(pid)).strip().startswith("T")
+    try:
+        threads = Path(f"/proc/{pid}/task").glob("*/stat")
+        return all(stat.read_text().rpartition(") ")[2].startswith("T") for stat in threads)
+    except (FileNotFoundError, ProcessLookupError):  # a thread has just ended
+        return False
+
+
 def _output(*command: str) -> str:
     # Exit code 1 without a message means that no process matched.
     result = subprocess.run(command, capture_output=True, text=True, check=False)

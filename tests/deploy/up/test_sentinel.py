@@ -22,7 +22,7 @@ from sturdis.drill.events import AddAcknowledged, JobProcessed
 from sturdis.errors import TargetError
 from sturdis.model.render.redis_conf import MAX_REPLICA_LAG_SECONDS
 from tests.support import damaged, loads
-from tests.support.processes import EXEC_OUTLIVING_PARENT
+from tests.support.processes import EXEC_OUTLIVING_PARENT, is_suspended
 from tests.support.running import (
     SERVERS,
     STURDIS,
@@ -102,6 +102,9 @@ def test_old_master_keeps_last_writes_if_up_stops_before_demotion(tmp_path):
     with deployment(data, "--server", "embedded", more_spec=format_script_limit(0)) as deployed:
         deployed.up.process.send_signal(signal.SIGSTOP)
         try:
+            # A stamp that arrived after the write would prove that the replicas have it.
+            wait_until(lambda: is_suspended(deployed.up.process.pid), "up is suspended")
+            deployed.wait_for_replicas(2)
             deployed.call("SET", "k", "last")
             deployed.wait_for_replicas(2)
             deployed.signal(signal.SIGKILL)
