@@ -50,6 +50,9 @@ ACCESS_REVIEW_KIND = ResourceKind(
 DELETED_LOG_PREFIX = "unable to retrieve container logs for "
 """Prefix of the message that a kubelet returns for a deleted log."""
 
+_DELETED_LOG_FILE_PREFIXES = ("failed to try resolving symlinks in ", "failed to open log file ")
+"""What the kubelet returns instead if it has deleted the file, but not yet the container."""
+
 HTTP_GONE = 410
 """The HTTP status of a watch whose resource version has expired. The watch then restarts."""
 
@@ -272,7 +275,7 @@ class Cluster(AbstractContextManager["Cluster"]):
                 "GET", f"{resource_path(pod)}/log", "get", pod, params=params
             ).text
         # the container has restarted since, so try its current log
-        if text.startswith(DELETED_LOG_PREFIX):
+        if text.startswith((DELETED_LOG_PREFIX, *_DELETED_LOG_FILE_PREFIXES)):
             return self.read_log(pod, container, lines=lines) if previous else ""
         return redact_server_log(text)
 

@@ -1,6 +1,7 @@
 """Reads the server pod's events, logs, passwords and system information."""
 
 import base64
+import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -308,6 +309,8 @@ def _has_password_env(pod: Manifest, container: str) -> bool:
     )
 
 
+LOG_RETRY_DELAYS_SECONDS = (0.5, 1.0, 2.0)
+
 LOG_LINES = 20
 """Number of log lines read to explain why a container exited."""
 
@@ -336,10 +339,24 @@ def read_termination_logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
     for status in container_statuses(pod):
         ended_now = "terminated" in (status.get("state") or {})
         if ended_now or "terminated" in (status.get("lastState") or {}):
-            by_container[status["name"]] = read_container_log(
-                cluster, pod, status["name"], previous=not ended_now
-            )
+            name = status["name"]
+            log = read_container_log(cluster, pod, name, previous=not ended_now)
+            if not log and not status.get("ready"):
+                log = _read_log_after_restart(cluster, pod, name)
+            by_container[name] = log
     return by_container
+
+
+def _read_log_after_restart(cluster: Cluster, pod: Manifest, container: str) -> str:
+    """Wait briefly for a log. During a restart, the old one is gone and the new one is empty."""
+    ref = Ref(POD, pod["metadata"]["name"], pod["metadata"]["namespace"])
+    with suppress_codes("cluster.forbidden"):
+        for delay_seconds in LOG_RETRY_DELAYS_SECONDS:
+            threading.Event().wait(delay_seconds)
+            for previous in (False, True):
+                if log := cluster.read_log(ref, container, lines=LOG_LINES, previous=previous):
+                    return log
+    return ""
 
 
 def read_container_log(
