@@ -119,6 +119,10 @@ class LostQueue(Struct, omit_defaults=True):
         """The lost jobs that kept their hash."""
         return self.orphans | self.childless
 
+    def is_stuck(self, job: bytes) -> bool:
+        """Return whether a job is in `stuck_ids`, without building that set."""
+        return job in self.orphans or job in self.childless
+
     def add(self, job: bytes, timestamp: int, *, is_ordinary: bool = False) -> None:
         """Count a job as lost. `is_ordinary` means that no scheduler has created it."""
         # An application that sets `timestamp` itself can give a new job the same one.

@@ -94,8 +94,8 @@ class ChildIndex:
             for finding in checked.findings(problem)
         }
         children = defaultdict(list)
-        known = (queue for queue in checked.known if queue.db == self._db)
-        for _name, conn, queues in checked.masters.iter_queue_owners(known):
+        queues_in_db = (queue for queue in checked.known if queue.db == self._db)
+        for _name, conn, queues in checked.masters.iter_queue_owners(queues_in_db):
             with keyspace.using_database(conn, self._db):
                 for parent, queue, child in self._iter_links(conn, KeyOwnerIndex(queues)):
                     if parent in orphans:

@@ -29,6 +29,7 @@ from sturdis.access.bullmq.export_format import (
     to_text,
 )
 from sturdis.data.archive.stream.loss.deletions import Kind
+from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand, extract_members
 from sturdis.data.restore.queues.job_records import (
     CommandArgs,
@@ -361,9 +362,7 @@ class QueueReplayState:
         elif kind == "remove" and not self._undo_removals:
             fate = "removed"
 
-        deleted_keys = [
-            suffix for _db, name, args in writes if name in DELETE_COMMANDS for suffix in args[1:]
-        ]
+        deleted_keys = list_deleted_keys(writes)
         if kind in ("flushall", "flushdb"):
             deleted_keys = [*self.jobs, *self._unwritable, b"repeat", b"meta", b"id"]
         keys = set(deleted_keys)

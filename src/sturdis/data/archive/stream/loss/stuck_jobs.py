@@ -47,7 +47,9 @@ def exclude_listed_jobs(
 ) -> LostQueue:
     """Remove the jobs that have only now lost their hash, and that an earlier loss has as stuck."""
     for other in (other for other in earlier if other.queue == lost.queue):
-        for job_id in other.stuck_ids - lost.stuck_ids:
+        # An eviction deletes one job at a time, so its cost must not depend on the earlier loss.
+        candidates = other.stuck_ids if lost.by_timestamp else filter(other.is_stuck, lost.by_id)
+        for job_id in [job for job in candidates if not lost.is_stuck(job)]:
             job = before.get_job(lost.queue, job_id)
             if job and job.timestamp == other.by_id.get(job_id):
                 lost.mark_present(job.id, job.timestamp)
@@ -56,7 +58,7 @@ def exclude_listed_jobs(
 
 def subtract_removed_jobs(lost: LostQueue, writes: Sequence[WriteCommand]) -> None:
     """Drop the stuck jobs that the application removes, alone or with their scheduler."""
-    removed = lost.stuck_ids.intersection(list_deleted_keys(writes))
+    removed = {*filter(lost.is_stuck, list_deleted_keys(writes))}
     schedulers = [args[2] for _db, _name, args in writes if args[:2] == [b"ZREM", b"repeat"]]
     for job in filter(get_scheduler_prefix, lost.stuck_ids) if schedulers else ():
         due_ms = as_int(job.rpartition(b":")[2])
