@@ -38,3 +38,8 @@ def assert_parent_is_ready(backup_env):
 def requeue_orphans(backup_env, *queues):
     args = (backup_env.url, *queues, "--lost-jobs", "requeue", "--yes")
     return sturdis("queues", "repair", *args, cwd=backup_env.folder)
+
+
+def undo_repair(backup_env):
+    (file,) = backup_env.folder.glob("queues-repair-*.jsonl")
+    return sturdis("queues", "restore", backup_env.url, str(file), "--yes")

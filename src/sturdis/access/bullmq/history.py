@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Iterable
-from typing import NamedTuple
 
 from sturdis.access.bullmq import reader
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.requeue_marks import RequeueMark, parse_requeue_marks
 from sturdis.model.bullmq.text import to_bytes
 
 HISTORY_KEY = "sturdis:removed"
@@ -19,17 +19,6 @@ OUTDATED_FILE = "outdated"
 
 HISTORY_TTL_SECONDS = 30 * 86_400
 """Must match the expiry in `queue.lua`."""
-
-_REQUEUED_PREFIX = "requeued "
-"""Must match `requeue_mark` in `queue.lua`."""
-
-
-class RequeueMark(NamedTuple):
-    """The record that `queues repair` has put an orphan back into its queue."""
-
-    time_ms: int
-    due_ms: int | None
-    """0 if the job was not delayed, or None if it waits for children."""
 
 
 def require_readable(link: RedisConnection, queue: Queue) -> None:
@@ -98,19 +87,6 @@ def read_requeue_marks(link: RedisConnection, queue: Queue) -> dict[tuple[str, s
     """Return the marks of requeued orphans, by ID and timestamp."""
     with keyspace.using_database(link, queue.db):
         return parse_requeue_marks(_read_fields(link, queue))
-
-
-def parse_requeue_marks(fields: Iterable[tuple[str, str]]) -> dict[tuple[str, str], RequeueMark]:
-    """Return the marks of requeued orphans among the record's fields, by ID and timestamp."""
-    marks = {}
-    for name, value in fields:
-        repaired, _space, due = value.partition(" ")
-        if name.startswith(_REQUEUED_PREFIX) and repaired.isdecimal():
-            job, _space, timestamp = name.removeprefix(_REQUEUED_PREFIX).rpartition(" ")
-            marks[job, timestamp] = RequeueMark(
-                int(repaired), int(due) if due.isdecimal() else None
-            )
-    return marks
 
 
 def _read_fields(link: RedisConnection, queue: Queue) -> list[tuple[str, str]]:

@@ -13,6 +13,7 @@ from tests.support.damaged_flows import (
     assert_parent_is_ready,
     finish_children,
     requeue_orphans,
+    undo_repair,
 )
 from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
 
@@ -62,6 +63,25 @@ def test_orphans_are_lost_until_they_are_requeued(backup_env, sequel, has_gap):
     assert backup_env.losses() == []
     assert list_old_jobs(backup_env) == [*range(1, 13)]
     assert backup_env.unfinished("mails") == (12 if sequel == "repair and run" else 14)
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_undoing_a_repair_makes_its_jobs_lost_again(backup_env, is_closed):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 3))
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait", "bull:mails:delayed")
+        if not is_closed:
+            evict_keys(backup_env.server, "bull:mails:1")
+        requeue_orphans(backup_env)
+        backup_env.app(build_finish_script("mails", 1))
+    with backup_env.backed_up():
+        assert "cannot undo requeue of 13" in undo_repair(backup_env).stderr
+    assert [loss["jobs"] for loss in backup_env.status()["open_losses"]] == [14]
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+    assert backup_env.losses() == []
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    assert backup_env.unfinished("mails") == 14
 
 
 @pytest.mark.parametrize("is_newest_first", [False, True])

@@ -28,7 +28,7 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.data.archive.stream.loss.deletions import Kind
+from sturdis.data.archive.stream.loss.deletions import Kind, list_unqueued_jobs
 from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand, extract_members
 from sturdis.data.restore.queues.job_records import (
@@ -368,6 +368,8 @@ class QueueReplayState:
         keys = set(deleted_keys)
         self.track_unexportable(self._unwritable - keys, is_loss=fate == "lost")
         self._record_lost_jobs(kind, deleted_keys, keys, fate=fate, time_ms=time_ms)
+        unqueued = filter(None, map(self.jobs.get, list_unqueued_jobs(writes)))
+        self._record_orphans([job for job in unqueued if job.state], fate, time_ms)
 
         if kind == "del" and fate == "lost":
             self._save_stopped_schedulers(keys, time_ms)
@@ -416,6 +418,13 @@ class QueueReplayState:
             orphans += (
                 job for job in self._find_broken_parents(deleted_keys) if job not in orphans
             )
+        self._record_orphans(orphans, fate, time_ms)
+        if kind == "del":
+            self._flag_lost_children(deleted_keys)
+
+    def _record_orphans(
+        self, orphans: Iterable[TrackedJob], fate: LossStatus, time_ms: int
+    ) -> None:
         for job in orphans:
             loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=True)
             self._record_loss(job, loss)
@@ -426,8 +435,6 @@ class QueueReplayState:
                 deduplication_id=job.deduplication_id,
                 has_generated_id=job.has_generated_id,
             )
-        if kind == "del":
-            self._flag_lost_children(deleted_keys)
 
     def _flag_lost_children(self, deleted_keys: Sequence[bytes]) -> None:
         for owner, _colon, part in (suffix.rpartition(b":") for suffix in deleted_keys):

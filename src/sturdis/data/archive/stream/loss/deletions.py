@@ -29,6 +29,8 @@ from sturdis.model.aof.resp import RESTORE_FLUSH_MARKER
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.layout import KeyRole, classify
 from sturdis.model.bullmq.queues import FINISHED_STATES, queue_from_base
+from sturdis.model.bullmq.requeue_marks import parse_requeued_job
+from sturdis.model.bullmq.text import to_bytes, to_text
 
 Kind = Literal["obliterate", "drain", "clean", "del", "flushdb", "flushall", "remove"]
 
@@ -40,7 +42,7 @@ BULK_DELETION_KINDS: tuple[Kind, ...] = (
     "flushdb",
     "flushall",
 )
-"""`del` is a manual key deletion or an eviction. `remove` is excluded as intentional."""
+"""`del` is a manual DEL, an eviction or an undone requeue. `remove` is excluded as intentional."""
 
 FLUSH_KINDS: tuple[Kind, ...] = ("flushdb", "flushall")
 
@@ -75,6 +77,7 @@ _EXEC_PATTERN = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
 _DELETE_PATTERNS = (
     re.compile(rb"\r\n\$(?:3\r\n(?i:DEL)|6\r\n(?i:UNLINK))\r\n"),
     re.compile(rb":repeat\r\n"),
+    re.compile(rb"\r\nrepairedOn\r\n"),
 )
 _PROCESSING_PATTERN = re.compile(
     rb"\r\nevent\r\n\$\d+\r\n(?:%b)\r\n|:active\r\n\$2\r\n-1\r\n"
@@ -106,7 +109,7 @@ class Deletion(Struct, frozen=True):
     has_counter: bool = False
     """Whether a DEL or an eviction took the ID counter, so that new jobs overwrite older ones."""
     may_leave_stuck_jobs: bool = False
-    """Whether a list of unfinished jobs or a parent's set of children was deleted as a whole."""
+    """Whether unfinished jobs lost their list or their place in it, or a parent its children."""
 
     @property
     def may_lose_jobs(self) -> bool:
@@ -283,16 +286,18 @@ class DeletionDetector:
             elif name in (b"SWAPDB", b"FLUSHDB"):  # `restore --replace`, which drops the old data
                 return []
             elif len(args) > 1:
-                deletes |= name in DELETE_COMMANDS or (
-                    name == b"ZREM" and args[1].endswith(b":repeat")
-                )
+                deletes |= _may_delete_jobs(name, args[1])
                 if self._is_learning:
                     self._discover_queues(args[1:] if name in DELETE_COMMANDS else args[1:2])
         if deletes and not any(map(_is_processing, unit.writes)):
             self._record_unknown_prefixes(unit)
             for (db, base), writes in self.group_by_queue(unit).items():
                 effects = _WriteSummary.from_writes(writes)
-                if deletion := effects.to_deletion(db, base):
+                if unqueued := len(list_unqueued_jobs(writes)):
+                    deletions.append(
+                        Deletion("del", db, base, listed=unqueued, may_leave_stuck_jobs=True)
+                    )
+                elif deletion := effects.to_deletion(db, base):
                     harmless = effects.is_harmless(deletion.kind)
                     failed = (
                         b"failed" in effects.keys and RESTORE_MARKERS_SUFFIX not in effects.keys
@@ -331,6 +336,24 @@ class DeletionDetector:
                 ):
                     self.register_queues((base,))
                     yield db, base, name in (b"HSET", b"SET")
+
+
+def list_unqueued_jobs(writes: Iterable[WriteCommand]) -> list[bytes]:
+    """Return the jobs that the undo of a repair orphans again. Keys are relative to the queue."""
+    fields = (
+        to_text(args[2])
+        for _db, name, args in writes
+        if name == b"HDEL" and args[1] == RESTORE_MARKERS_SUFFIX
+    )
+    return [to_bytes(job) for job, _ in filter(None, map(parse_requeued_job, fields))]
+
+
+def _may_delete_jobs(name: bytes, key: bytes) -> bool:
+    if name == b"ZREM":
+        return key.endswith(b":repeat")
+    if name == b"HDEL":
+        return key.endswith(RESTORE_MARKERS_SUFFIX)
+    return name in DELETE_COMMANDS
 
 
 def _matches_outside_processing(body: bytes, pattern: re.Pattern[bytes]) -> bool:

@@ -727,7 +727,7 @@ class _ChainReviewer:
                 jobs.ids.difference_update(lost.by_id)
                 self._review.above_counter.append(jobs)
             if deletion.may_leave_stuck_jobs:
-                stuck_jobs.add_stuck_jobs(lost, before, self._get_states_at(unit.offset), keys)
+                stuck_jobs.add_stuck_jobs(lost, before, self._get_states_at(unit.offset), writes)
             return self._exclude_listed_jobs(lost, before)
 
     def _find_event(self, unit: WriteUnit, deletion: Deletion) -> DeletionEvent:

@@ -4,16 +4,21 @@ An orphan has lost its list or sorted set. A childless parent has lost its set o
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import chain
 
-from sturdis.access.bullmq import history
 from sturdis.data.archive.losses import LostQueue, get_scheduler_prefix
-from sturdis.data.archive.stream.loss.deletions import CHILDREN_SUFFIX, UNFINISHED_KEYS
+from sturdis.data.archive.stream.loss.deletions import (
+    CHILDREN_SUFFIX,
+    UNFINISHED_KEYS,
+    list_unqueued_jobs,
+)
 from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
 from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import WriteCommand
 from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.requeue_marks import parse_requeue_marks
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_int
 
@@ -21,14 +26,15 @@ _RELEASED_KEYS = UNFINISHED_KEYS - {b"waiting-children"}
 
 
 def add_stuck_jobs(
-    lost: LostQueue, before: JobInventory, states: StateKeys, deleted_keys: Sequence[bytes]
+    lost: LostQueue, before: JobInventory, states: StateKeys, writes: Sequence[WriteCommand]
 ) -> None:
-    """Add the unfinished jobs that become stuck. `deleted_keys` are relative to the queue."""
+    """Add the unfinished jobs that become stuck. The keys in `writes` are relative to the queue."""
     queue = lost.queue
     if (queue.db or 0) in before.staging:
         return
-    deleted = set(deleted_keys)
-    orphans = _iter_listed_jobs(before, states, queue, deleted & UNFINISHED_KEYS)
+    deleted = set(list_deleted_keys(writes))
+    unqueued = filter(None, (before.get_job(queue, job) for job in list_unqueued_jobs(writes)))
+    orphans = chain(unqueued, _iter_listed_jobs(before, states, queue, deleted & UNFINISHED_KEYS))
     parent_ids = {
         key.removesuffix(CHILDREN_SUFFIX) for key in deleted if key.endswith(CHILDREN_SUFFIX)
     }
@@ -73,7 +79,7 @@ def subtract_requeued_jobs(
 ) -> None:
     """Find the jobs that are no longer stuck after a gap. Call `subtract_present_jobs` next."""
     fields = ((to_text(name), to_text(value)) for name, value in after.iter_marks(lost.queue))
-    for (name, text), mark in history.parse_requeue_marks(fields).items():
+    for (name, text), mark in parse_requeue_marks(fields).items():
         job_id = to_bytes(name)
         timestamp = as_int(to_bytes(text))
         if job_id in lost.orphans and mark.time_ms >= lost_ms:
