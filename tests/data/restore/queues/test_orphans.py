@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.data.archive.exports import inventory, storage
+from tests.support import damaged_flows
 from tests.support.backup_sites import ExportsEnv, JournalEnv, build_add_script, build_finish_script
 from tests.support.evictions import OLD_JOBS, evict_counter, evict_keys, list_old_jobs
 from tests.support.running import sturdis
@@ -21,8 +22,7 @@ def backup_env(request, tmp_path):
 
 
 def requeue_orphans(backup_env):
-    args = (backup_env.url, "--lost-jobs", "requeue", "--yes")
-    repair = sturdis("queues", "repair", *args, cwd=backup_env.folder)
+    repair = damaged_flows.requeue_orphans(backup_env)
     assert repair.returncode == 0, repair.stdout + repair.stderr
 
 
@@ -42,6 +42,7 @@ def downgrade_loss(backup_env, *, is_closed=False):
         (record["accident"] or {}).pop("flags_orphans", None)
         for stored in record["losses"]:
             stored.pop("reopened", None)
+            stored.pop("settled", None)
             stored |= {"back": stored["queues"] if is_closed else [], "is_made_up": is_closed}
         path.write_text(json.dumps(record))
 
@@ -202,11 +203,11 @@ def test_orphans_that_an_older_version_requeued_do_not_run_twice(backup_env, is_
     with backup_env.backed_up():
         evict_keys(backup_env.server, "bull:mails:wait", "bull:mails:12")
     downgrade_loss(backup_env)
+    if is_pruned:
+        backup_env.prune()
     requeue_orphans(backup_env)
     backup_env.server.call("DEL", "bull:mails:sturdis:removed")  # 0.6.0 recorded no requeue
     backup_env.app(build_finish_script("mails", 2))
-    if is_pruned:
-        backup_env.prune()
     args = ("--into", backup_env.url, "--loss", "all", "--yes")
     result = sturdis("restore", backup_env.address, *args)
     assert result.returncode == 0, result.stderr

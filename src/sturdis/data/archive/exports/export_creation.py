@@ -190,6 +190,7 @@ def _read_server(
             counters=counters,
             previous_ms=previous.time_ms if previous else 0,
             size=path.stat().st_size,
+            losses=known_losses,
         )
         findings = _compare_with_previous(
             store,

@@ -1,6 +1,6 @@
 """Checks the live server to see whether lost jobs have been restored."""
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import events, history, reader
-from sturdis.access.bullmq.export_format import JobLine, QueueRecord, SchedulerLine
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord, SchedulerLine
 from sturdis.access.bullmq.restore import stuck
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
@@ -30,6 +30,7 @@ from sturdis.data.archive.exports.records import (
     RecordedLoss,
     event_order,
 )
+from sturdis.data.archive.exports.settled import SettledJobs, get_settled_jobs
 from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX, RestoreMarkers
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
@@ -52,9 +53,10 @@ class _MissingSample(NamedTuple):
 
     line: JobLine | SchedulerLine
     exported: ExportQueueState
-    restored: int
-    """The number of jobs with a restore marker."""
+    marked: int
+    """The number of jobs with the marker of a restore or a repair."""
     missing: int
+    settled: SettledJobs
 
 
 _samples: dict[tuple[int, str, Queue], _MissingSample] = {}
@@ -83,8 +85,9 @@ def mark_restored_queues(
         names = (
             *retention.get_missing_queues(loss, listing),
             *retention.get_unverified_queues(loss),
+            *_list_closed_queues_with_orphans(loss, newest),
         )
-        states = [*_iter_live_states(server, names, loss)]
+        states = [*_iter_live_states(server, [*dict.fromkeys(names)], loss)]
         checks = (
             _check_queues(store, loss, server, states=states, checkpoint=checkpoint)
             if states
@@ -101,14 +104,28 @@ def mark_restored_queues(
         )
         updated = replace(loss, back=tuple(dict.fromkeys((*loss.back, *restored))), counts=counts)
         if checks or not states:  # otherwise the file is unreadable
+            settled = {jobs.queue: jobs for jobs in loss.settled or ()}
+            settled |= {check.name: check.settled for check in checks}
             reopened = {*(loss.reopened or ()), *(check.name for check in checks)} - {*restored}
             updated = replace(
-                updated, reopened=tuple(name for name in loss.back if name in reopened)
+                updated,
+                reopened=tuple(name for name in loss.back if name in reopened),
+                settled=tuple(filter(None, settled.values())),
             )
         checked.append(
             replace(updated, is_made_up=not retention.get_missing_queues(updated, listing))
         )
     return tuple(checked)
+
+
+def _list_closed_queues_with_orphans(loss: RecordedLoss, newest: ExportRecord) -> set[Queue]:
+    """Return the restored queues whose repair may have been undone."""
+    if not (loss.is_major and may_leave_orphans(loss.kind)):
+        return set()
+    with_orphans = {state.name for state in newest.queues if state.counts.get(ORPHANED)}
+    later_losses = (other for other in newest.losses if other.export_ms > loss.export_ms)
+    lost_again = (other.queues for other in later_losses if other.is_major)
+    return (loss.restored_queues & with_orphans).difference(*lost_again)
 
 
 def _iter_live_states(
@@ -216,7 +233,12 @@ class _QueueRestoreCheck:
         self._was_closed = now.name in loss.back
         self._is_reopened = now.name in (loss.reopened or ())
         self._presumed_run: set[_JobIdentity] = set()
-        """The jobs of a closed loss that are not missed if their hashes are gone."""
+        """The jobs that were back earlier, and so are not missed if their hashes are gone."""
+        self._settled_before = get_settled_jobs(loss.settled, now.name)
+        self._settled_jobs: set[_JobIdentity] = set()
+        self._job_order: list[_JobIdentity] = []
+        self.settled = SettledJobs(now.name)
+        """The jobs that need no restore, if others still do."""
         # Events do not show that these jobs ran: a new job may have the ID of a lost one, and the
         # ID of an evicted job stays in its list.
         has_foreign_events = loss.kind in ("eviction", "obliterate", *SERVER_WIDE_KINDS)
@@ -244,7 +266,8 @@ class _QueueRestoreCheck:
     @property
     def is_partly_restored(self) -> bool:
         """Whether some, but not all, of the jobs have been restored."""
-        return self.lacks_one and (self._was_closed or bool(self._restored))
+        has_settled_jobs = self._restored or self._requeued or self._settled_before
+        return self.lacks_one and (self._was_closed or bool(has_settled_jobs))
 
     def build_sample(self) -> _MissingSample | None:
         """Return what `confirm` needs to repeat this result, or None if it cannot."""
@@ -252,22 +275,29 @@ class _QueueRestoreCheck:
             return None
         if isinstance(line, JobLine):
             line = _drop_content(line)
-        with keyspace.using_database(self._link, self._queue.db):
-            restored = len(self._read_history(line.file))
-        return _MissingSample(line, self._exported, restored, self.missing)
+        marked = self._count_marked_jobs(line.file)
+        return _MissingSample(line, self._exported, marked, self.missing, self.settled)
 
     def confirm(self, sample: _MissingSample) -> bool:
         """Return whether the sample is still missing, and no job was restored since."""
-        with keyspace.using_database(self._link, self._queue.db):
-            restored = len(self._read_history(sample.line.file))
+        marked = self._count_marked_jobs(sample.line.file)
         self._batch = [sample.line]
         self._check_batch()
         self._check_orphans()
         self.missing = sample.missing
-        return self.lacks_one and restored == sample.restored
+        self.settled = sample.settled
+        return self.lacks_one and marked == sample.marked
+
+    def _count_marked_jobs(self, file: str) -> int:
+        with keyspace.using_database(self._link, self._queue.db):
+            return len(self._read_history(file)) + len(self._requeued)
 
     def add(self, line: QueueRecord, orphans: OrphanIndex) -> None:
         if isinstance(line, JobLine):
+            if len(self._job_order) in self._settled_before:
+                self._settled_jobs.add(_identify(line))
+                self._presumed_run.add(_identify(line))
+            self._job_order.append(_identify(line))
             was_orphaned = orphans.was_orphaned(line)
             line = replace(line, was_orphaned=bool(was_orphaned))
             if self._was_closed and not (self._is_reopened and was_orphaned is not False):
@@ -291,6 +321,10 @@ class _QueueRestoreCheck:
         if self._batch:
             self._check_batch()
         self._check_orphans()
+        if not self.is_restored:
+            jobs = enumerate(self._job_order)
+            numbers = (number for number, job in jobs if job in self._settled_jobs)
+            self.settled = SettledJobs.from_numbers(self.name, numbers)
         # Retention may have removed the finished jobs again.
         if not self.lacks_one and not self.is_restored:
             with keyspace.using_database(self._link, self._queue.db):
@@ -311,6 +345,7 @@ class _QueueRestoreCheck:
             due_times = stuck.read_due_times(link, queue, schedulers)
             unfinished += self._iter_scheduled_jobs(schedulers, due_times)
             unsettled = self._drop_settled_jobs(unfinished)
+            self._record_settled_jobs(job for job in unfinished if _identify(job) not in unsettled)
             missing_jobs = self._find_missing_jobs(unsettled)
             self._orphans |= {
                 job: _drop_content(line)
@@ -337,6 +372,13 @@ class _QueueRestoreCheck:
                 missing_finished = self._find_missing_jobs(self._drop_settled_jobs(finished))
                 self._has_restored_job = len(missing_finished) < len(finished)
 
+    def _record_settled_jobs(self, jobs: Iterable[JobLine]) -> None:
+        for job in jobs:
+            is_restored = _to_marker_key(_identify(job)) in self._read_history(job.file)
+            # A repair puts a parent back without its children, which only a restore can link.
+            if is_restored or not job.dependencies:
+                self._settled_jobs.add(_identify(job))
+
     def _check_orphans(self) -> None:
         """Count the orphaned jobs that are still in no state as missing."""
         if not self._orphans:
@@ -349,6 +391,7 @@ class _QueueRestoreCheck:
                     break
             for job in find_completed_jobs(self._link, self._queue, [*self._orphans]):
                 del self._orphans[job]
+        self._settled_jobs.difference_update(map(_identify, self._orphans.values()))
         self.missing += len(self._orphans)
         self.lacks_one |= bool(self._orphans)
         self._missing_line = self._missing_line or next(iter(self._orphans.values()), None)

@@ -13,6 +13,7 @@ from itertools import pairwise
 from msgspec import Struct
 
 from sturdis.data.archive import layout, losses
+from sturdis.data.archive.exports.settled import SettledJobs
 from sturdis.data.archive.losses import RestartDataState
 from sturdis.data.archive.pairing import ServerIdentity
 from sturdis.model import formats
@@ -138,9 +139,11 @@ class RecordedLoss(Struct, frozen=True):
     """The ID of the file containing the lost jobs, which a restore records on the server."""
     came_back: RestartDataState = ""
     reopened: tuple[Queue, ...] | None = None
-    """The queues in `back` that still have orphans, which 0.6.0 counted as restored.
+    """The queues in `back` that have orphans, which 0.6.0 missed or the undo of a repair left.
 
     They stay in `back`, so that their other jobs are not restored twice. None if not checked."""
+    settled: tuple[SettledJobs, ...] | None = None
+    """For each queue that is partly restored, the jobs that are done. None if not checked."""
 
     @property
     def restored_queues(self) -> set[Queue]:

@@ -326,7 +326,12 @@ class ExportDeletionFinder:
             retention.get_missing_queues(loss, self.listing) if loss and not is_accepted else ()
         )
         if loss and not part.store:
-            part = replace(part, undone=frozenset(loss.back), reopened=loss.reopened or ())
+            part = replace(
+                part,
+                undone=frozenset(loss.back),
+                reopened=loss.reopened or (),
+                settled=loss.settled or (),
+            )
         open_jobs = sum(count_unfinished(state.counts) for state in part.queues)
         return DeletionCandidate(
             time_ms,

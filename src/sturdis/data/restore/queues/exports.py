@@ -43,6 +43,7 @@ from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS, may_leave_orphans
 from sturdis.data.archive.exports.orphans import OrphanIndex
 from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
+from sturdis.data.archive.exports.settled import SettledJobs, get_settled_jobs
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues import bull_reruns, events, pauses
@@ -75,6 +76,8 @@ class ExportPart(Struct, frozen=True):
     """Queues that these jobs were previously restored to."""
     reopened: Collection[Queue] = ()
     """The queues in `undone` whose orphans were not restored."""
+    settled: Sequence[SettledJobs] = ()
+    """The jobs that were previously restored, in queues that still lack others."""
 
     def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
@@ -267,6 +270,10 @@ class _Comparison:
         """The earliest time at which each Bull job with a custom ID can have been added again."""
         self._bull_reruns: set[tuple[Queue, str]] = set()
         self._requeued: dict[Queue, Collection[tuple[str, str]]] = {}
+        self._settled = {
+            name: get_settled_jobs(part.settled, name) for name in self._exported_queues
+        }
+        self._job_counts: Counter[Queue] = Counter()
         self._held_back: list[JobLine] = []
         self._has_verdicts = False
         self._file = ""
@@ -406,7 +413,9 @@ class _Comparison:
         """Return whether a queue was already restored, so missing items were removed later."""
         return name in self._part.undone and not self._options.again
 
-    def _was_job_restored(self, name: Queue, job: JobLine) -> bool:
+    def _was_job_restored(self, name: Queue, job: JobLine, number: int) -> bool:
+        if number in self._settled[name]:
+            return not self._options.again
         if name in self._part.reopened and self._orphans.was_orphaned(job) is not False:
             return False
         return self._was_restored(name)
@@ -416,6 +425,8 @@ class _Comparison:
         query = "SELECT verdict FROM verdicts WHERE at = ?"
         row = self._has_verdicts and self._database.execute(query, (offset,)).fetchone()
         (verdict,) = row or ("back",)
+        number = self._job_counts[name]
+        self._job_counts[name] += 1
 
         # A newer part has already handled this job.
         is_in_newer = self._newer.has(saved)
@@ -426,7 +437,7 @@ class _Comparison:
         if is_in_newer and not job_facts.explained:
             # The job is in the next export, so it was removed by a later deletion.
             job_facts = rules.MissingJobFacts("later")
-        elif self._was_job_restored(name, saved) and (
+        elif self._was_job_restored(name, saved, number) and (
             verdict == "back" or (verdict == "conflict" and has_generated_id(saved))
         ):
             # A later deletion removed the markers from the earlier restore.

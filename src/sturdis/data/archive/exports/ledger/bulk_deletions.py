@@ -121,7 +121,7 @@ def record_between_exports(
             for name in changed.keys() - {*followed}:
                 _catch_up(table, changed[name], server, later.queues.get(name))
             repeat_losses.add_restored_jobs(store, table, later.queues)
-            repeat_losses.add_marked_jobs(store, table, later.queues, server)
+            repeat_losses.add_marked_jobs(store, table, later.queues, server, later.losses)
             repeat_losses.add_requeued_jobs(table, server, later.time_ms)
             evidence.mark_exported_jobs(table, lines if changed else (), changed)
             return record_deletions(store, table, later, server, into=into, followed=followed)
@@ -209,7 +209,7 @@ def _refresh_from_server(
         if not entry.is_bull:
             _catch_up(table, entry, server, states.get(name))
     repeat_losses.add_restored_jobs(store, table, states)
-    repeat_losses.add_marked_jobs(store, table, states, server)
+    repeat_losses.add_marked_jobs(store, table, states, server, checked=None)
     repeat_losses.add_requeued_jobs(table, server, coverage.compared_ms)
     lags = {queue_lag.queue: queue_lag for queue_lag in coverage.lags}
     evictions = live.read_counters(server.masters).evictions_since(table.base.counters)

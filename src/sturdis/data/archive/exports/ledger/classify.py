@@ -71,8 +71,8 @@ class MissingJobGroup:
     """The serial numbers of jobs to flag with `JobLine.was_orphaned`."""
     lost: int = 0
     """The number of unfinished jobs that did not run or were definitely deleted."""
-    restored: int = 0
-    """The number of lost jobs that have already been restored."""
+    restored: set[int] = field(default_factory=set)
+    """The serial numbers of the lost jobs that have already been restored."""
     parents: int = 0
     """The number of lost jobs that were waiting for children, which `clean` does not count."""
     delayed: int = 0
@@ -90,7 +90,7 @@ class MissingJobGroup:
         self.maybe_done |= other.maybe_done
         self.orphaned |= other.orphaned
         self.lost += other.lost
-        self.restored += other.restored
+        self.restored |= other.restored
         self.parents += other.parents
         self.offered += other.offered
         self.unsaved += other.unsaved
@@ -143,7 +143,7 @@ def classify_missing_jobs(
             entry.name,
             len(group.doubts),
             group.lost,
-            group.restored,
+            len(group.restored),
             group.unsaved,
             cause,
             kinds[cause] or "unknown",
@@ -371,7 +371,7 @@ def _add_unfinished_job(
     if job.state == "waiting-children":
         group.parents += 1
     if row.presence == "present" or row.mark == "replaced" or (row.mark and may_be_done):
-        group.restored += 1
+        group.restored.add(row.serial)
 
 
 def _may_be_rescheduled(row: _JobRow, entry: QueueEntry, cause: MissingCause) -> bool:

@@ -160,8 +160,9 @@ def detect_counter_reset(
 def _has_counter_decreased(table: JobTable, entry: QueueEntry, now: QueueCounters | None) -> bool:
     if now is None:
         return True
-    # A generated ID is only reused if the counter decreased.
-    if table.has_generated_job(entry, f"is_displaced AND {_UNFINISHED_JOB_SQL}"):
+    # A generated ID is only reused if the counter decreased. Restored jobs may have got new IDs.
+    had_id = "(is_exported OR step)"
+    if table.has_generated_job(entry, f"is_displaced AND {had_id} AND {_UNFINISHED_JOB_SQL}"):
         return True
     return entry.exported is not None and retention.was_deleted(entry.exported.progress, now)
 
@@ -186,13 +187,17 @@ def propagate_database_reset(
                     entry, "reset", clock.now_ms(), is_blind=entry.name not in followed
                 )
 
-    # Bull's jobs can run without leaving a trace, so another queue must confirm the flush.
-    if any(entry.was_reset for entry in entries):
+    # Bull's jobs can run without a trace, so another queue or a restore must confirm the flush.
+    if any(entry.was_reset or _is_restored_bull_queue(table, entry) for entry in entries):
         for entry in entries:
             if entry.is_bull and not entry.was_reset:
                 table.record_gap(
                     entry, "reset", clock.now_ms(), is_blind=entry.name not in followed
                 )
+
+
+def _is_restored_bull_queue(table: JobTable, entry: QueueEntry) -> bool:
+    return entry.is_bull and table.select(entry, "1", "mark != '' LIMIT 1").fetchone() is not None
 
 
 def _is_untouched_since_restore(entry: QueueEntry) -> bool:

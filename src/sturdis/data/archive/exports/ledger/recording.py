@@ -52,6 +52,7 @@ from sturdis.data.archive.exports.records import (
     RecordedLoss,
     ServerCounters,
 )
+from sturdis.data.archive.exports.settled import SettledJobs, get_settled_jobs
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.losses import RestartDataState
 from sturdis.data.archive.stores.store import Store
@@ -87,23 +88,33 @@ class LossFindings(Struct, frozen=True):
 
         The check is ignored for queues in `hit`, which may have lost the jobs again since.
         """
-        before = {loss.export_ms: loss.back for loss in recorded}
-        reopened_before = {loss.export_ms: loss.reopened for loss in recorded}
-        settled = []
-        for loss in checked:
-            restored = set(before.get(loss.export_ms, ()))
-            restored.update(name for name in loss.back if name not in self.hit)
-            # The jobs of these queues now belong to a newer loss.
-            adopted = {name for time_ms, name in self.adopted if time_ms == loss.export_ms}
-            restored |= adopted
-            restored_queues = tuple(name for name in loss.queues if name in restored)
-            reopened = reopened_before.get(loss.export_ms)
-            if not any(name in self.hit for name in reopened or ()):
-                reopened = loss.reopened
-            if reopened:
-                reopened = tuple(name for name in reopened if name not in adopted)
-            settled.append(replace(loss, back=restored_queues, reopened=reopened))
-        return tuple(settled)
+        before = {loss.export_ms: loss for loss in recorded}
+        unchecked = {"back": (), "reopened": None, "settled": None}
+        return tuple(
+            self._reconcile_loss(before.get(loss.export_ms) or replace(loss, **unchecked), loss)
+            for loss in checked
+        )
+
+    def _reconcile_loss(self, before: RecordedLoss, checked: RecordedLoss) -> RecordedLoss:
+        # The jobs of these queues now belong to a newer loss.
+        adopted = {name for time_ms, name in self.adopted if time_ms == checked.export_ms}
+        restored = {*before.back, *adopted, *{*checked.back}.difference(self.hit)}
+        reopened = before.reopened
+        if not any(name in self.hit for name in reopened or ()):
+            reopened = checked.reopened
+        settled = checked.settled
+        if settled is not None:
+            settled_by_queue = (
+                get_settled_jobs(before.settled if name in self.hit else settled, name)
+                for name in checked.queues
+            )
+            settled = tuple(filter(None, settled_by_queue))
+        return replace(
+            checked,
+            back=tuple(name for name in checked.queues if name in restored),
+            reopened=reopened and tuple(name for name in reopened if name not in adopted),
+            settled=settled,
+        )
 
 
 class ObservedServerState(Struct, frozen=True):
@@ -120,6 +131,8 @@ class ObservedServerState(Struct, frozen=True):
     """The backed-up database to compare with this state, or None for all databases."""
     size: int = 0
     """The size of the export file, if this state was exported."""
+    losses: Sequence[RecordedLoss] = ()
+    """The earlier losses, as they were checked just before this state was exported."""
 
 
 def record_deletions(
@@ -163,13 +176,13 @@ def record_deletions(
         deletion = DeletionDetails(
             kind=kind, base_ms=table.base.time_ms, noticed_ms=noticed_ms, flags_orphans=True
         )
-        record = _store_deletion(
+        record, settled = _store_deletion(
             table, groups=groups, later=later, into=into, deletion=deletion, time_ms=time_ms
         )
         deletions.append(record)
         if loss := _build_loss(record, groups):
             came_back = _classify_restart_data(store, table, later, server=server, kind=kind)
-            losses.append(replace(loss, file=table.file, came_back=came_back))
+            losses.append(replace(loss, file=table.file, came_back=came_back, settled=settled))
     logger.debug("compared with the last export: queues=%d losses=%d", len(by_queue), len(losses))
 
     adopted = []
@@ -407,10 +420,11 @@ def _store_deletion(
     deletion: DeletionDetails,
     *,
     time_ms: int,
-) -> ExportRecord:
-    """Store the jobs and record of a bulk deletion under the timestamp `time_ms`."""
+) -> tuple[ExportRecord, tuple[SettledJobs, ...]]:
+    """Store a bulk deletion under `time_ms`. Return its record, and the jobs that are back."""
     kind = deletion.kind
     states = list[ExportQueueState]()
+    serials: dict[Queue, list[int]] = {name: [] for name in groups}
 
     def chunks() -> Iterator[bytes]:
         started = format_time_ms(table.base.time_ms)
@@ -418,7 +432,9 @@ def _store_deletion(
             ExportHeader(file=table.file, source=ExportSource(), started=started)
         )
         total = 0
-        for line in _iter_deletion_lines(table, groups, later, states, is_removal=kind == "remove"):
+        for line in _iter_deletion_lines(
+            table, groups, later, states, serials, is_removal=kind == "remove"
+        ):
             total += 1
             yield export_format.encode(line)
         yield export_format.encode(ExportFooter(file=table.file, lines=total))
@@ -439,7 +455,13 @@ def _store_deletion(
         accident=deletion,
     )
     storage.write_record(into, record)
-    return record
+    settled = (
+        SettledJobs.from_numbers(
+            name, (number for number, job in enumerate(serials[name]) if job in group.restored)
+        )
+        for name, group in groups.items()
+    )
+    return record, tuple(filter(None, settled))
 
 
 def _iter_deletion_lines(
@@ -447,10 +469,11 @@ def _iter_deletion_lines(
     groups: Mapping[Queue, MissingJobGroup],
     later: ObservedServerState,
     states: list[ExportQueueState],
+    serials: Mapping[Queue, list[int]],
     *,
     is_removal: bool,
 ) -> Iterator[QueueRecord]:
-    """Yield a deletion's lines in export order, and append its queues to `states`."""
+    """Yield a deletion's lines in export order. Append its queues and jobs to the lists."""
     counts: dict[Queue, Counter[str]] = {name: Counter() for name in groups}
     positions = {
         name: _compute_list_positions(table, table.entries[name], group)
@@ -476,6 +499,7 @@ def _iter_deletion_lines(
                     rank, previous_id = positions[name].get(serial, (0, ""))
                     job = replace(job, place=previous_id, rank=rank)
                 counts[name][job.state] += 1
+                serials[name].append(serial)
                 yield replace(
                     job,
                     doubt=group.doubts[serial] or job.doubt,
@@ -541,7 +565,7 @@ def _build_loss(
     if not counts:
         return None
 
-    restored = tuple(name for name in counts if groups[name].restored == counts[name])
+    restored = tuple(name for name in counts if len(groups[name].restored) == counts[name])
     return RecordedLoss(
         export_ms=record.time_ms,
         kind=deletion.kind,

@@ -5,7 +5,8 @@ the first loss would appear unresolved, and restoring it again would repeat jobs
 run.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import count
 
 from msgspec.structs import replace
 
@@ -14,8 +15,10 @@ from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
+from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import live, retention, storage
+from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.ledger import restored_jobs
 from sturdis.data.archive.exports.ledger.job_table import (
     TERMINAL_STATES,
@@ -27,6 +30,7 @@ from sturdis.data.archive.exports.ledger.restored_jobs import RestoredJob
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.orphans import OrphanIndex, find_next_export
 from sturdis.data.archive.exports.records import ExportQueueState, RecordedLoss
+from sturdis.data.archive.exports.settled import get_settled_jobs
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, suppress_codes
@@ -65,11 +69,16 @@ def add_restored_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQ
 
 
 def add_marked_jobs(
-    store: Store, table: JobTable, now: Mapping[Queue, ExportQueueState], server: PairedServer
+    store: Store,
+    table: JobTable,
+    now: Mapping[Queue, ExportQueueState],
+    server: PairedServer,
+    checked: Sequence[RecordedLoss] | None,
 ) -> None:
     """Add the restored jobs that a drain or an eviction has hit again, leaving their markers.
 
-    Call this after `add_restored_jobs`.
+    Call this after `add_restored_jobs`. `checked` has the losses as of the start of the later
+    export, or is None if the table is compared with the live server.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -81,21 +90,31 @@ def add_marked_jobs(
             if state is None or (entry and _had_bulk_deletion(entry, state)):
                 continue
             with suppress_codes(*UNREADABLE_ERROR_CODES):
-                if lost_ids := _find_jobs_lost_again(store, table, server, loss, name):
+                if lost_ids := _find_jobs_lost_again(
+                    store, table, server, loss, name, checked=checked
+                ):
                     entry = table.get_entry(name)
                     if entry.is_unchanged:
                         raise QueueChangedError
                     lines = _iter_restorable_lines(store, loss, name)
-                    jobs = (line for line in lines if isinstance(line, JobLine))
-                    _add_to_table(table, entry, (job for job in jobs if job.id in lost_ids))
+                    for job in lines:
+                        if isinstance(job, JobLine) and job.id in lost_ids:
+                            entry.major = entry.major or job.major or 0
+                            _add_to_table(table, entry, [job])
 
 
 def _find_jobs_lost_again(
-    store: Store, table: JobTable, server: PairedServer, loss: RecordedLoss, name: Queue
+    store: Store,
+    table: JobTable,
+    server: PairedServer,
+    loss: RecordedLoss,
+    name: Queue,
+    *,
+    checked: Sequence[RecordedLoss] | None,
 ) -> set[str]:
     lines = _iter_restorable_lines(store, loss, name)
     with server.select(name) as (conn, queue):
-        jobs, is_complete = restored_jobs.list_restored_jobs(conn, queue, loss.file, lines)
+        jobs = restored_jobs.list_restored_jobs(conn, queue, loss.file, lines)
         jobs = _exclude_later_losses(store, table, loss, name, jobs)
         if not jobs:
             return set()
@@ -108,16 +127,68 @@ def _find_jobs_lost_again(
             lost_ids = restored_jobs.find_damaged_jobs(
                 conn, queue, jobs, has_evictions=has_evictions
             )
+        if is_bull:
+            jobs = _filter_observed_jobs(store, table, loss, name, jobs, checked=checked)
+            missing = restored_jobs.list_missing_jobs(conn, queue, jobs)
+            unannounced = _find_unannounced_jobs(store, table, name, jobs if missing else ())
+            # The survivors show whether the others were drained, or removed one by one.
+            has_lost_jobs = any(job.id in unannounced for job in missing)
+            return lost_ids | unannounced if has_lost_jobs else lost_ids
         gaps = (gap for gap in table.base.missed if gap.since_ms > loss.export_ms)
         # Only complete events show that a job that is gone has not run.
-        if is_bull or any(gap.queue == name for gap in gaps):
-            return lost_ids
-        if not is_complete:  # the loss stays open, and keeps its own jobs
+        if any(gap.queue == name for gap in gaps):
             return lost_ids
         drained = restored_jobs.find_drained_jobs(conn, queue, jobs)
         if drained and _has_events_since(conn, queue, _read_last_event(store, loss, name)):
             lost_ids |= drained
     return lost_ids
+
+
+def _filter_observed_jobs(
+    store: Store,
+    table: JobTable,
+    loss: RecordedLoss,
+    name: Queue,
+    jobs: list[RestoredJob],
+    *,
+    checked: Sequence[RecordedLoss] | None,
+) -> list[RestoredJob]:
+    """Return the jobs that were restored in the period of the table, which shows their runs."""
+    # It is unknown which jobs were restored before the export, or which a restart has kept.
+    if loss.settled is None or table.restart:
+        return []
+    entry = table.entries.get(name)
+    if not (entry and entry.exported and entry.is_bull):  # nothing followed the queue at first
+        now_ms = clock.now_ms()
+        jobs = [job for job in jobs if job.due_ms > now_ms]
+    if checked is None:
+        return jobs
+    later = next((other for other in checked if other.export_ms == loss.export_ms), loss)
+    if name in later.restored_queues:
+        return jobs
+    unrestored = _read_restorable_jobs(store, later, name)
+    return [job for job in jobs if (job.id, job.timestamp) not in unrestored]
+
+
+def _find_unannounced_jobs(
+    store: Store, table: JobTable, name: Queue, jobs: Sequence[RestoredJob]
+) -> set[str]:
+    """Return the Bull jobs that no message in the table's change log mentions.
+
+    As for an exported job, the log's gaps then decide whether they may have run.
+    """
+    unseen = {job.id for job in jobs}
+    original_ids = {job.new_id: job.id for job in jobs}
+    for segment in segments.read(store, sorted(table.segments)) if jobs else ():
+        for block in (block for block in segment.blocks if block.name == name):
+            unseen -= {original_ids.get(change.id, change.id) for change in block.changes}
+    return unseen
+
+
+def _read_restorable_jobs(store: Store, loss: RecordedLoss, name: Queue) -> set[tuple[str, str]]:
+    """Return the ID and timestamp of each job in `_iter_restorable_lines`."""
+    lines = _iter_restorable_lines(store, loss, name)
+    return {(job.id, job.fields["timestamp"]) for job in lines if isinstance(job, JobLine)}
 
 
 def _exclude_later_losses(
@@ -126,10 +197,7 @@ def _exclude_later_losses(
     """Drop the jobs whose second loss is already recorded."""
     for later in table.base.losses if jobs else ():
         if later.export_ms > loss.export_ms and later.noticed_ms and name in later.queues:
-            lines = _iter_restorable_lines(store, later, name)
-            listed = {
-                (job.id, job.fields["timestamp"]) for job in lines if isinstance(job, JobLine)
-            }
+            listed = _read_restorable_jobs(store, replace(later, settled=()), name)
             jobs = [
                 job
                 for job in jobs
@@ -181,12 +249,16 @@ def _iter_restorable_lines(store: Store, loss: RecordedLoss, name: Queue) -> Ite
     """Yield the lines that a restore of this loss writes to a queue, except finished jobs."""
     record = storage.read_loss_record(store, loss)
     orphans = OrphanIndex(store, record)
+    settled = get_settled_jobs(loss.settled, name)
+    numbers = count()
     for line, _content in storage.read_lines(store, record):
-        is_left_out = isinstance(line, JobLine) and (
-            line.state in TERMINAL_STATES or line.doubt not in ("", "may_have_run")
-        )
-        if get_line_queue(line) != name or is_left_out:
+        if get_line_queue(line) != name:
             continue
+        if isinstance(line, JobLine):
+            is_settled = next(numbers) in settled
+            is_wanted = line.state not in TERMINAL_STATES and line.doubt in ("", "may_have_run")
+            if is_settled or not is_wanted:
+                continue
         # A reopened queue gets only its orphans back.
         if name not in loss.back or (
             isinstance(line, JobLine) and orphans.was_orphaned(line) is not False
@@ -252,7 +324,7 @@ def _was_restored_after_export(table: JobTable, entry: QueueEntry, line: QueueRe
     return table.select(entry, "1", f"serial = ? AND {condition}", row[0]).fetchone() is not None
 
 
-def _add_to_table(table: JobTable, entry: QueueEntry, lines: Iterator[QueueRecord]) -> None:
+def _add_to_table(table: JobTable, entry: QueueEntry, lines: Iterable[QueueRecord]) -> None:
     for saved in lines:
         line = replace(saved, file=table.file)
         if not isinstance(line, JobLine):

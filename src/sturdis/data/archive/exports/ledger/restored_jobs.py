@@ -9,7 +9,7 @@ from sturdis.access.bullmq.export_format import JobLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.redis.client import RedisConnection, execute_batches
 from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Command, Reply
 
@@ -27,6 +27,8 @@ class RestoredJob(NamedTuple):
     """The ID that it has if its own was in use."""
     timestamp: str
     major: int | None
+    due_ms: int
+    """The time until which it is delayed, or 0."""
 
     @property
     def ids(self) -> tuple[bytes, bytes]:
@@ -47,33 +49,36 @@ class _Hashes(NamedTuple):
 
 def list_restored_jobs(
     conn: RedisConnection, queue: Queue, file: str, lines: Iterator[QueueRecord]
-) -> tuple[list[RestoredJob], bool]:
-    """Return the restored jobs of a loss, and whether it has no others left to restore."""
+) -> list[RestoredJob]:
+    """Return the jobs of a loss that have a restore's marker."""
     if not (fields := history.read_restore_markers(conn, queue, file)):
-        return [], False
+        return []
     marked = {job for job, _timestamp in RestoreMarkers().read(fields.items())}
-    requeued = history.parse_requeue_marks(
-        (to_text(name), to_text(value)) for name, value in fields.items()
-    )
     jobs = []
-    is_complete = True
     for line in (line for line in lines if isinstance(line, JobLine)):
         if line.state == "active" or get_scheduler_prefix(to_bytes(line.id), line.fields):
             continue
         new_id = Conflict.from_job(line).new_id
-        job = RestoredJob(line.id, new_id, line.fields["timestamp"], line.major)
-        if to_bytes(job.id) not in marked:
-            is_complete &= (job.id, job.timestamp) in requeued
-        elif fields.get(to_bytes(f"{job.id}@{job.timestamp}@{file}")) != b"replaced":
+        due_ms = int(float(line.place)) // DELAY_SCORE_MULTIPLIER if line.state == "delayed" else 0
+        job = RestoredJob(line.id, new_id, line.fields["timestamp"], line.major, due_ms)
+        is_replaced = fields.get(to_bytes(f"{job.id}@{job.timestamp}@{file}")) == b"replaced"
+        if to_bytes(job.id) in marked and not is_replaced:
             jobs.append(job)
-    return jobs, is_complete
+    return jobs
+
+
+def list_missing_jobs(
+    conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]
+) -> list[RestoredJob]:
+    """Return the jobs that have no hash under either ID."""
+    reads = ([("EXISTS", queue.key(job.ids[0]), queue.key(job.ids[1]))] for job in jobs)
+    replies = zip(jobs, execute_batches(conn, reads), strict=True)
+    return [job for job, (hashes,) in replies if not hashes]
 
 
 def find_drained_jobs(conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]) -> set[str]:
     """Return the jobs that have neither a hash nor a later event. Only BullMQ has events."""
-    reads = ([("EXISTS", queue.key(job.ids[0]), queue.key(job.ids[1]))] for job in jobs)
-    replies = zip(jobs, execute_batches(conn, reads), strict=True)
-    missing = {job.id for job, (hashes,) in replies if not hashes}
+    missing = {job.id for job in list_missing_jobs(conn, queue, jobs)}
     for event in events.read(conn, queue) if missing else ():
         if event.kind == "cleaned" and event.fields.get(b"count") != b"0":
             return set()

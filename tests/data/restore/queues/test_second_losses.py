@@ -1,0 +1,163 @@
+"""In export mode, a second loss after a restore or a repair neither hides jobs nor repeats them."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.backup_sites import ExportsEnv, JournalEnv, build_add_script, build_finish_script
+from tests.support.damaged_flows import requeue_orphans, undo_repair
+from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
+from tests.support.servers import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+BULL = pytest.param("bull", marks=pytest.mark.tier("older-bullmq"))
+DRAIN = "await (isBull ? queue('mails').empty() : queue('mails').drain(true));"
+OBLITERATE = "await queue('mails').obliterate({ force: true });"
+
+
+@pytest.fixture
+def backup_env(request, tmp_path):
+    with ExitStack() as stack:
+        yield getattr(request, "param", ExportsEnv)(tmp_path, stack)
+
+
+def restore_partly(backup_env, skipped):
+    """A stand-in for an interrupted restore: take some jobs and their markers out again."""
+    backup_env.restore_losses()
+    call = backup_env.server.call
+    for job in skipped:
+        mark = f"{job}@".encode()
+        marks = call("HKEYS", "bull:mails:sturdis:removed")
+        call("HDEL", "bull:mails:sturdis:removed", *(m for m in marks if m.startswith(mark)))
+        call("DEL", f"bull:mails:{job}")
+        call("LREM", "bull:mails:wait", 0, job)
+
+
+def list_waiting_jobs(backup_env):
+    backup_env.restart(backup_env.save())
+    return sorted(map(int, backup_env.server.call("LRANGE", "bull:mails:wait", 0, -1)))
+
+
+@pytest.mark.parametrize("package", ["bullmq", BULL])
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_flush_after_a_partial_restore_repeats_no_job(backup_env, package, is_recorded):
+    backup_env.app(build_add_script("mails", 6), package)
+    backup_env.export()
+    backup_env.server.call("FLUSHALL")
+    if is_recorded:
+        backup_env.export()
+    restore_partly(backup_env, skipped=(2, 6))
+    backup_env.app(build_finish_script("mails", 2), package)
+    record = backup_env.export()
+    if is_recorded:
+        assert backup_env.losses() == [({"mails": 2}, False)]
+        backup_env.export(record)
+    backup_env.server.call("FLUSHALL")
+    backup_env.export(backup_env.export())
+    assert [is_uncertain for _jobs, is_uncertain in backup_env.losses()] == [False, False]
+
+    backup_env.restore_losses()
+    backup_env.export()
+    assert backup_env.losses() == []
+    assert list_waiting_jobs(backup_env) == [2, 4, 5, 6]
+
+
+@pytest.mark.parametrize("package", ["bullmq", BULL])
+def test_flush_after_a_partial_repair_repeats_no_job(backup_env, package):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 3), package)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait", "bull:mails:1")
+    backup_env.export()
+    requeue_orphans(backup_env)
+    backup_env.app(build_finish_script("mails", 3), package)
+    with backup_env.backed_up():
+        assert backup_env.losses() == [({"mails": 1}, False)]
+        backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    assert backup_env.unfinished("mails") == 12
+
+
+@pytest.mark.parametrize("deletion", [DRAIN, OBLITERATE], ids=["drain", "obliterate"])
+@pytest.mark.parametrize("skipped", [(), (2,)])
+def test_restored_jobs_that_are_deleted_before_the_next_export_stay_restorable(
+    backup_env, deletion, skipped
+):
+    backup_env.app(build_add_script("mails", 4))
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    restore_partly(backup_env, skipped)
+    backup_env.app(deletion)
+    backup_env.export(backup_env.export())
+    assert sum(jobs["mails"] for jobs, _is_uncertain in backup_env.losses()) == 4
+    backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    assert list_waiting_jobs(backup_env) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("has_other_loss", [False, True])
+def test_undoing_a_repair_reopens_the_loss(backup_env, has_other_loss):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 2))
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait", *["bull:mails:1"] * has_other_loss)
+    requeue_orphans(backup_env)
+    with backup_env.backed_up():
+        assert bool(backup_env.losses()) == has_other_loss
+        assert undo_repair(backup_env).returncode == 0
+    status = backup_env.status()
+    assert status["closed_losses"] == []
+    assert len(status["open_losses"]) == 1
+
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    assert backup_env.unfinished("mails") == 14
+
+
+@pytest.mark.tier("older-bullmq")
+def test_restored_bull_jobs_with_custom_ids_that_are_evicted_again_are_a_new_loss(backup_env):
+    backup_env.app(OLD_JOBS.replace("{ delay", "{ jobId: 'old' + n, delay"), "bull")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    backup_env.server.call("PERSIST", "bull:mails:sturdis:removed")
+    evict_keys(backup_env.server, *(f"bull:mails:old{n}" for n in range(1, 13)))
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == [({"mails": 12}, False)]
+    backup_env.restore_losses()
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_restored_bull_jobs_that_are_emptied_are_lost_unless_they_ran(backup_env):
+    backup_env.app(build_add_script("mails", 15), "bull")
+    backup_env.export()
+    backup_env.server.call("FLUSHALL")
+    # A completed job with a custom ID, so that the next export finds the queue.
+    other_job = build_add_script("mails", 1, "{ jobId: 'other' }")
+    backup_env.app(other_job + build_finish_script("mails", 1), "bull")
+    backup_env.export()
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+        backup_env.app(build_finish_script("mails", 3) + DRAIN, "bull")
+        wait_until(lambda: backup_env.journaled.newest().losses[1:], "an export has the drain")
+    assert backup_env.losses() == [({"mails": 12}, False)]
+    backup_env.restore_losses()
+    assert list_waiting_jobs(backup_env) == [*range(4, 16)]
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("has_other_jobs", [False, True])
+def test_restored_bull_jobs_that_run_unobserved_are_not_lost_again(backup_env, has_other_jobs):
+    backup_env.app(build_add_script("mails", 15), "bull")
+    backup_env.export()
+    backup_env.server.call("FLUSHALL")
+    backup_env.app(OLD_JOBS if has_other_jobs else "", "bull")
+    backup_env.export()
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", 15), "bull")
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == []
