@@ -335,16 +335,26 @@ def read_termination_logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
     Raises:
         ClusterError: The API server does not respond.
     """
-    by_container = {}
-    for status in container_statuses(pod):
-        ended_now = "terminated" in (status.get("state") or {})
-        if ended_now or "terminated" in (status.get("lastState") or {}):
-            name = status["name"]
-            log = read_container_log(cluster, pod, name, previous=not ended_now)
-            if not log and not status.get("ready"):
-                log = _read_log_after_restart(cluster, pod, name)
-            by_container[name] = log
-    return by_container
+    return {
+        status["name"]: read_termination_log(cluster, pod, status)
+        for status in container_statuses(pod)
+        if get_last_termination(status) is not None
+    }
+
+
+def get_last_termination(status: Manifest) -> Manifest | None:
+    """Return the state of a container's latest terminated run, given the container's status."""
+    states = (status.get("state") or {}, status.get("lastState") or {})
+    return next((state["terminated"] for state in states if "terminated" in state), None)
+
+
+def read_termination_log(cluster: Cluster, pod: Manifest, status: Manifest) -> str:
+    """Return the last log lines of one container. See `read_termination_logs`."""
+    ended_now = "terminated" in (status.get("state") or {})
+    log = read_container_log(cluster, pod, status["name"], previous=not ended_now)
+    if log or status.get("ready"):
+        return log
+    return _read_log_after_restart(cluster, pod, status["name"])
 
 
 def _read_log_after_restart(cluster: Cluster, pod: Manifest, container: str) -> str:

@@ -166,17 +166,9 @@ class DeploymentWatch:
 
     def _read_logs(self, pod: Manifest | None) -> dict[str, str]:
         for status in () if pod is None else container_statuses(pod):
-            state = status.get("state") or {}
-            last = status.get("lastState") or {}
-            current = state.get("terminated")
-            previous = last.get("terminated")
-            termination = current or previous
+            termination = kubernetes_pod.get_last_termination(status)
             cached_id = self._logs.get(status["name"], ("", ""))[0]
             if pod is not None and termination and termination.get("containerID", "?") != cached_id:
-                self._logs[status["name"]] = (
-                    termination.get("containerID", "?"),
-                    kubernetes_pod.read_container_log(
-                        self.cluster, pod, status["name"], previous=not current
-                    ),
-                )
+                log = kubernetes_pod.read_termination_log(self.cluster, pod, status)
+                self._logs[status["name"]] = (termination.get("containerID", "?"), log)
         return {name: text for name, (_run, text) in self._logs.items()}
