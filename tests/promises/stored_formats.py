@@ -88,8 +88,8 @@ FORMATS = {
         "data.archive.stream.damage", "data.archive.stream.damage:DamageRecord"
     ),
     "backup-lost-jobs": Format(
-        "data.archive.stream.loss.review",
-        "data.archive.stream.loss.review:LossReview",
+        "data.archive.stream.loss.review data.archive.stream.loss.review_state",
+        "data.archive.stream.loss.review_state:LossReview",
         version="data.archive.stream.loss.review:DELETIONS_FORMAT_VERSION",
     ),
     "backup-accident-index": Format(

@@ -42,9 +42,9 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, inventory
 from sturdis.data.archive.stream.inventory import ArchivedChain, ChainVerification
 from sturdis.data.archive.stream.loss import deletions, flushes, quiet, unrecorded
+from sturdis.data.archive.stream.loss.chain_review import MAX_QUIET_LOSSES
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
-from sturdis.data.archive.stream.loss.review import MAX_QUIET_LOSSES
 from sturdis.model import replies
 from sturdis.model.closed_losses import FlushCoverage
 from sturdis.model.facts import Unavailable

@@ -40,6 +40,7 @@ from sturdis.data.archive.stream.loss import loss_detection, review, unrecorded
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex, scan
 from sturdis.data.archive.stream.loss.deletions import DeletionDetector, DeletionEvent, group_traces
 from sturdis.data.archive.stream.loss.restarts import find_new_keys
+from sturdis.data.archive.stream.loss.review_state import LossReview
 from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtOffset, AtTime
@@ -303,7 +304,7 @@ class LostJobSearch:
         return True
 
     @cached_property
-    def _review(self) -> review.LossReview:
+    def _review(self) -> LossReview:
         return loss_detection.load_updated_review(self._store)
 
     @property

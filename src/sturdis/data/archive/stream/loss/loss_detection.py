@@ -24,7 +24,7 @@ from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.data.archive.stream.key_count import is_large_drop, read_last_key_count
 from sturdis.data.archive.stream.loss import review
-from sturdis.data.archive.stream.loss.review import LossReview
+from sturdis.data.archive.stream.loss.review_state import LossReview
 from sturdis.errors import ArchiveError
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import DEFAULT_COMMANDS

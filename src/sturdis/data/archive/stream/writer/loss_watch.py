@@ -17,7 +17,8 @@ from sturdis.data.archive.stores.listing_cache import ListingCache
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import loss_detection, review
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
-from sturdis.data.archive.stream.loss.review import DeletionFreeRange, LossReview
+from sturdis.data.archive.stream.loss.review import DeletionFreeRange
+from sturdis.data.archive.stream.loss.review_state import LossReview
 from sturdis.errors import SturdisError
 
 SAVE_INTERVAL_SECONDS = 60.0
