@@ -161,3 +161,40 @@ def test_restored_bull_jobs_that_run_unobserved_are_not_lost_again(backup_env, h
     backup_env.app(build_finish_script("mails", 15), "bull")
     backup_env.export(backup_env.export())
     assert backup_env.losses() == []
+
+
+@pytest.mark.tier("older-bullmq")
+def test_flush_before_a_restore_is_not_blamed_for_the_bull_jobs_that_then_run(backup_env):
+    backup_env.app(build_add_script("mails", 15), "bull")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+        backup_env.app(build_add_script("mails", 1, "{ jobId: 'other' }"), "bull")
+    backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", 16), "bull")
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == []
+
+
+@pytest.mark.tier("older-bullmq")
+def test_restore_of_one_bull_queue_does_not_prove_that_others_were_flushed(backup_env):
+    backup_env.app(build_add_script("mails", 15) + build_add_script("reports", 5), "bull")
+    with backup_env.backed_up():
+        backup_env.app(build_finish_script("reports", 5) + OBLITERATE, "bull")
+        backup_env.restore_losses()
+        backup_env.server.call_all([("SELECT", 3), ("FLUSHDB",)])
+    assert backup_env.losses() == []
+
+
+@pytest.mark.tier("older-bullmq")
+def test_unrelated_orphan_does_not_reopen_a_loss(backup_env):
+    backup_env.app(build_add_script("mails", 3), "bull")
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait")
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+        backup_env.app(build_finish_script("mails", 3), "bull")
+    backup_env.app(build_add_script("mails", 1), "bull")
+    backup_env.server.call("DEL", "bull:mails:wait", "bull:mails:sturdis:removed")
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == []

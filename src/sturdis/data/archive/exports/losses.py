@@ -62,6 +62,9 @@ class _MissingSample(NamedTuple):
 _samples: dict[tuple[int, str, Queue], _MissingSample] = {}
 """By loss and queue. They belong to the process, since each check opens its store again."""
 
+_unrelated_orphans: dict[tuple[int, str, Queue], int] = {}
+"""By loss and restored queue, the number of orphans of which none was found to be the loss's."""
+
 
 def mark_restored_queues(
     store: Store,
@@ -82,10 +85,11 @@ def mark_restored_queues(
     """
     checked = []
     for loss in retention.list_recorded_losses(newest, listing):
+        orphans = _count_new_orphans(loss, newest)
         names = (
             *retention.get_missing_queues(loss, listing),
             *retention.get_unverified_queues(loss),
-            *_list_closed_queues_with_orphans(loss, newest),
+            *orphans,
         )
         states = [*_iter_live_states(server, [*dict.fromkeys(names)], loss)]
         checks = (
@@ -94,6 +98,8 @@ def mark_restored_queues(
             else []
         )
         restored = [check.name for check in checks if check.is_restored]
+        for name in orphans.keys() & restored:
+            _unrelated_orphans[loss.export_ms, loss.file, name] = orphans[name]
         for state in states:
             if state.name in restored:
                 on_restored(state)
@@ -118,14 +124,22 @@ def mark_restored_queues(
     return tuple(checked)
 
 
-def _list_closed_queues_with_orphans(loss: RecordedLoss, newest: ExportRecord) -> set[Queue]:
-    """Return the restored queues whose repair may have been undone."""
+def _count_new_orphans(loss: RecordedLoss, newest: ExportRecord) -> dict[Queue, int]:
+    """Return the number of orphans in each restored queue whose repair may have been undone."""
     if not (loss.is_major and may_leave_orphans(loss.kind)):
-        return set()
-    with_orphans = {state.name for state in newest.queues if state.counts.get(ORPHANED)}
+        return {}
     later_losses = (other for other in newest.losses if other.export_ms > loss.export_ms)
-    lost_again = (other.queues for other in later_losses if other.is_major)
-    return (loss.restored_queues & with_orphans).difference(*lost_again)
+    names = loss.restored_queues.difference(
+        *(other.queues for other in later_losses if other.is_major)
+    )
+    changed = {}
+    for state in (state for state in newest.queues if state.name in names):
+        key = (loss.export_ms, loss.file, state.name)
+        orphans = state.counts.get(ORPHANED, 0)
+        if orphans != _unrelated_orphans.get(key):
+            _unrelated_orphans.pop(key, None)
+            changed[state.name] = orphans
+    return {name: orphans for name, orphans in changed.items() if orphans}
 
 
 def _iter_live_states(
@@ -156,7 +170,9 @@ def _check_queues(
     unchanged = []
     others = []
     for state in states:
-        if sample := _samples.get((loss.export_ms, loss.file, state.name)):
+        sample = _samples.get((loss.export_ms, loss.file, state.name))
+        # A sample from before the queue was restored may have run since.
+        if sample and state.name not in loss.restored_queues:
             check = _QueueRestoreCheck(server, state, sample.exported, loss)
             if check.confirm(sample):
                 unchanged.append(check)
@@ -167,11 +183,14 @@ def _check_queues(
         if others
         else []
     )
-    if len(_samples) > MAX_REMEMBERED_QUEUES:
-        _samples.clear()
+    for cache in (_samples, _unrelated_orphans):
+        if len(cache) > MAX_REMEMBERED_QUEUES:
+            cache.clear()
     for check in checks:
+        key = (loss.export_ms, loss.file, check.name)
+        _samples.pop(key, None)
         if sample := check.build_sample():
-            _samples[loss.export_ms, loss.file, check.name] = sample
+            _samples[key] = sample
     return [*unchanged, *checks]
 
 

@@ -188,16 +188,10 @@ def propagate_database_reset(
                 )
 
     # Bull's jobs can run without a trace, so another queue or a restore must confirm the flush.
-    if any(entry.was_reset or _is_restored_bull_queue(table, entry) for entry in entries):
-        for entry in entries:
-            if entry.is_bull and not entry.was_reset:
-                table.record_gap(
-                    entry, "reset", clock.now_ms(), is_blind=entry.name not in followed
-                )
-
-
-def _is_restored_bull_queue(table: JobTable, entry: QueueEntry) -> bool:
-    return entry.is_bull and table.select(entry, "1", "mark != '' LIMIT 1").fetchone() is not None
+    is_confirmed = any(entry.was_reset for entry in entries)
+    for entry in (entry for entry in entries if entry.is_bull and not entry.was_reset):
+        if is_confirmed or table.select(entry, "1", "mark != '' LIMIT 1").fetchone():
+            table.record_gap(entry, "reset", clock.now_ms(), is_blind=entry.name not in followed)
 
 
 def _is_untouched_since_restore(entry: QueueEntry) -> bool:

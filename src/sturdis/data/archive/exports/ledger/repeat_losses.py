@@ -128,6 +128,9 @@ def _find_jobs_lost_again(
                 conn, queue, jobs, has_evictions=has_evictions
             )
         if is_bull:
+            # A marker proves that the flush or restart came first, but it would be blamed.
+            if table.restart or counters.flushes_since(table.base.counters):
+                return lost_ids
             jobs = _filter_observed_jobs(store, table, loss, name, jobs, checked=checked)
             missing = restored_jobs.list_missing_jobs(conn, queue, jobs)
             unannounced = _find_unannounced_jobs(store, table, name, jobs if missing else ())
@@ -153,12 +156,12 @@ def _filter_observed_jobs(
     *,
     checked: Sequence[RecordedLoss] | None,
 ) -> list[RestoredJob]:
-    """Return the jobs that were restored in the period of the table, which shows their runs."""
-    # It is unknown which jobs were restored before the export, or which a restart has kept.
-    if loss.settled is None or table.restart:
+    """Return the jobs that were restored in the table's period, and cannot have run unseen."""
+    if loss.settled is None:  # it is unknown which jobs were restored earlier
         return []
     entry = table.entries.get(name)
-    if not (entry and entry.exported and entry.is_bull):  # nothing followed the queue at first
+    # The change log may still lag behind the live server.
+    if checked is None or not (entry and entry.exported and entry.is_bull) or entry.gaps:
         now_ms = clock.now_ms()
         jobs = [job for job in jobs if job.due_ms > now_ms]
     if checked is None:
@@ -173,10 +176,7 @@ def _filter_observed_jobs(
 def _find_unannounced_jobs(
     store: Store, table: JobTable, name: Queue, jobs: Sequence[RestoredJob]
 ) -> set[str]:
-    """Return the Bull jobs that no message in the table's change log mentions.
-
-    As for an exported job, the log's gaps then decide whether they may have run.
-    """
+    """Return the Bull jobs that no message in the table's change log mentions."""
     unseen = {job.id for job in jobs}
     original_ids = {job.new_id: job.id for job in jobs}
     for segment in segments.read(store, sorted(table.segments)) if jobs else ():
