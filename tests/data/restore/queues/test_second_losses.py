@@ -134,19 +134,28 @@ def test_restored_bull_jobs_with_custom_ids_that_are_evicted_again_are_a_new_los
 @pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
 def test_restored_bull_jobs_that_are_emptied_are_lost_unless_they_ran(backup_env):
     backup_env.app(build_add_script("mails", 15), "bull")
-    backup_env.export()
-    backup_env.server.call("FLUSHALL")
-    # A completed job with a custom ID, so that the next export finds the queue.
-    other_job = build_add_script("mails", 1, "{ jobId: 'other' }")
-    backup_env.app(other_job + build_finish_script("mails", 1), "bull")
-    backup_env.export()
     with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+        wait_until(lambda: backup_env.journaled.newest().losses, "an export has the flush")
         backup_env.restore_losses()
         backup_env.app(build_finish_script("mails", 3) + DRAIN, "bull")
         wait_until(lambda: backup_env.journaled.newest().losses[1:], "an export has the drain")
     assert backup_env.losses() == [({"mails": 12}, False)]
     backup_env.restore_losses()
     assert list_waiting_jobs(backup_env) == [*range(4, 16)]
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_restored_bull_queue_that_no_export_has_is_compared_job_by_job(backup_env, is_emptied):
+    backup_env.app(build_add_script("mails", 5, "{ delay: 36e5 }"), "bull")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    cancel = "await (await queue('mails').getJob('5')).remove();"
+    backup_env.app(DRAIN if is_emptied else cancel, "bull")
+    backup_env.export()
+    assert backup_env.losses() == ([({"mails": 5}, False)] if is_emptied else [])
 
 
 @pytest.mark.tier("older-bullmq")

@@ -28,6 +28,7 @@ from sturdis.data.archive.exports.ledger.recording import (
     ObservedServerState,
     record_deletions,
 )
+from sturdis.data.archive.exports.ledger.repeat_losses import PeriodEnd
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import (
     ExportQueueState,
@@ -121,8 +122,10 @@ def record_between_exports(
             for name in changed.keys() - {*followed}:
                 _catch_up(table, changed[name], server, later.queues.get(name))
             repeat_losses.add_restored_jobs(store, table, later.queues)
-            repeat_losses.add_marked_jobs(store, table, later.queues, server, later.losses)
+            period_end = PeriodEnd(later.losses, followed)
+            repeat_losses.add_marked_jobs(store, table, later.queues, server, period_end)
             repeat_losses.add_requeued_jobs(table, server, later.time_ms)
+            changed = table.changed_entries  # a restored queue may be in neither export nor log
             evidence.mark_exported_jobs(table, lines if changed else (), changed)
             return record_deletions(store, table, later, server, into=into, followed=followed)
 
@@ -209,7 +212,7 @@ def _refresh_from_server(
         if not entry.is_bull:
             _catch_up(table, entry, server, states.get(name))
     repeat_losses.add_restored_jobs(store, table, states)
-    repeat_losses.add_marked_jobs(store, table, states, server, checked=None)
+    repeat_losses.add_marked_jobs(store, table, states, server, end=None)
     repeat_losses.add_requeued_jobs(table, server, coverage.compared_ms)
     lags = {queue_lag.queue: queue_lag for queue_lag in coverage.lags}
     evictions = live.read_counters(server.masters).evictions_since(table.base.counters)

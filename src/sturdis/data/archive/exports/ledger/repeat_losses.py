@@ -5,8 +5,9 @@ the first loss would appear unresolved, and restoring it again would repeat jobs
 run.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import count
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -36,6 +37,15 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
+
+
+class PeriodEnd(NamedTuple):
+    """What is known about the later export, which ends the period of a table."""
+
+    losses: Sequence[RecordedLoss]
+    """The earlier losses, as they were checked just before that export."""
+    followed: Collection[Queue]
+    """The queues whose events are logged up to the end of that export."""
 
 
 def add_restored_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQueueState]) -> None:
@@ -73,12 +83,12 @@ def add_marked_jobs(
     table: JobTable,
     now: Mapping[Queue, ExportQueueState],
     server: PairedServer,
-    checked: Sequence[RecordedLoss] | None,
+    end: PeriodEnd | None,
 ) -> None:
     """Add the restored jobs that a drain or an eviction has hit again, leaving their markers.
 
-    Call this after `add_restored_jobs`. `checked` has the losses as of the start of the later
-    export, or is None if the table is compared with the live server.
+    Call this after `add_restored_jobs`. `end` is None if the table is compared with the live
+    server.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -90,9 +100,7 @@ def add_marked_jobs(
             if state is None or (entry and _had_bulk_deletion(entry, state)):
                 continue
             with suppress_codes(*UNREADABLE_ERROR_CODES):
-                if lost_ids := _find_jobs_lost_again(
-                    store, table, server, loss, name, checked=checked
-                ):
+                if lost_ids := _find_jobs_lost_again(store, table, server, loss, name, end=end):
                     entry = table.get_entry(name)
                     if entry.is_unchanged:
                         raise QueueChangedError
@@ -110,7 +118,7 @@ def _find_jobs_lost_again(
     loss: RecordedLoss,
     name: Queue,
     *,
-    checked: Sequence[RecordedLoss] | None,
+    end: PeriodEnd | None,
 ) -> set[str]:
     lines = _iter_restorable_lines(store, loss, name)
     with server.select(name) as (conn, queue):
@@ -131,7 +139,7 @@ def _find_jobs_lost_again(
             # A marker proves that the flush or restart came first, but it would be blamed.
             if table.restart or counters.flushes_since(table.base.counters):
                 return lost_ids
-            jobs = _filter_observed_jobs(store, table, loss, name, jobs, checked=checked)
+            jobs = _filter_observed_jobs(store, table, loss, name, jobs, end=end)
             missing = restored_jobs.list_missing_jobs(conn, queue, jobs)
             unannounced = _find_unannounced_jobs(store, table, name, jobs if missing else ())
             # The survivors show whether the others were drained, or removed one by one.
@@ -154,19 +162,20 @@ def _filter_observed_jobs(
     name: Queue,
     jobs: list[RestoredJob],
     *,
-    checked: Sequence[RecordedLoss] | None,
+    end: PeriodEnd | None,
 ) -> list[RestoredJob]:
     """Return the jobs that were restored in the table's period, and cannot have run unseen."""
     if loss.settled is None:  # it is unknown which jobs were restored earlier
         return []
     entry = table.entries.get(name)
-    # The change log may still lag behind the live server.
-    if checked is None or not (entry and entry.exported and entry.is_bull) or entry.gaps:
+    has_gaps = entry is not None and (entry.gaps or not entry.is_bull)
+    # Without a later export, the change log may still lag behind the server.
+    if end is None or name not in end.followed or has_gaps or not table.base.is_journaled:
         now_ms = clock.now_ms()
         jobs = [job for job in jobs if job.due_ms > now_ms]
-    if checked is None:
+    if end is None:
         return jobs
-    later = next((other for other in checked if other.export_ms == loss.export_ms), loss)
+    later = next((other for other in end.losses if other.export_ms == loss.export_ms), loss)
     if name in later.restored_queues:
         return jobs
     unrestored = _read_restorable_jobs(store, later, name)
