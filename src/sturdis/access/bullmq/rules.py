@@ -247,9 +247,16 @@ def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
 
 
 def get_waiting_since_ms(parent: JobLine) -> int:
-    """Return when a parent began to wait. A job that ended earlier is not a pending child of it."""
+    """Return when a parent began to wait."""
     score = parent.place if parent.state == "waiting-children" else ""
     return max(as_int(to_bytes(text)) for text in (parent.fields["timestamp"], score))
+
+
+def may_be_pending_child(parent: JobLine, ended_ms: int) -> bool:
+    """Return whether a parent can have been waiting for a job that ended at `ended_ms`."""
+    # The timestamp is taken before the flow is sent, so its children end in a later millisecond.
+    added_ms = as_int(to_bytes(parent.fields["timestamp"]))
+    return ended_ms > added_ms and ended_ms >= get_waiting_since_ms(parent)
 
 
 def apply_completions(parent: JobLine, children: Iterable[ChildCompletion]) -> JobLine:

@@ -179,7 +179,7 @@ CHILD_SCRIPT = (
     "  (await worker.getNextJob('t')).moveToCompleted(value, 't', false);"
     "const reuse = async (id) => { await add('parts', {...opts(id), lifo: true});"
     "  await finish('other'); };"
-    "const flow = (id) => flows.add({name: 'job', queueName: 'q', opts: {jobId: id},"
+    "const flow = (id, more) => flows.add({name: 'job', queueName: 'q', opts: {jobId: id, ...more},"
     "  children: [{name: 'job', queueName: 'parts', opts: opts(id)}]});"
 )
 
@@ -209,6 +209,28 @@ def test_parent_never_gets_the_result_of_another_job_with_its_childs_id(env):
         for job in ("before", "after", "removed")
     }
     assert results == {"before": [b'"own"'], "after": [b'"own"'], "removed": []}
+
+
+@pytest.mark.parametrize(
+    ("env", "clock_lag_ms"), [(StreamEnv, 0), (JournalEnv, 0), (StreamEnv, 500)], indirect=["env"]
+)
+def test_parent_does_not_get_the_result_of_a_job_that_ended_as_it_was_added(env, clock_lag_ms):
+    env.app(CHILD_SCRIPT + "await reuse('first');")
+    env.plant("q", 20)
+    with env.backed_up():
+        env.app(CHILD_SCRIPT + "await reuse('child');")
+        ((last_event, _fields),) = env.server.call(
+            "XREVRANGE", "bull:parts:events", "+", "-", "COUNT", 1
+        )
+        timestamp = int(last_event.partition(b"-")[0]) - clock_lag_ms
+        env.app(CHILD_SCRIPT + f"await flow('child', {{timestamp: {timestamp}}});")
+        env.catch_up()
+        env.server.call("DEL", *env.server.call("KEYS", "bull:q:*"))
+        env.app(CHILD_SCRIPT + "await finish('own');")
+        await_loss(env)
+    sturdis("restore", env.address, "--into", env.url, "--queue", "q", "--yes")
+    env.restart(env.save())
+    assert env.server.call("HVALS", "bull:q:child:processed") == (b'"own"',)
 
 
 @in_both_modes

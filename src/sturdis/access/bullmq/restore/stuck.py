@@ -96,13 +96,14 @@ class ChildResultFinder:
         results: list[str] = []
         if not children:
             return results
+        saved = dict(zip(parent.processed[::2], parent.processed[1::2], strict=False))
         with keyspace.using_database(of.link, of.queue.db):
             counts = of.link.call_all([("EXISTS", to_bytes(child)) for child in children])
             for child in (key for key, count in zip(children, counts, strict=True) if count == 0):
                 base, _colon, job = child.rpartition(":")
                 if queue := queue_from_base(to_bytes(base), of.queue.db):
                     first_ms, changes = self._load_changes(of.link, queue)
-                    change = _select_child(changes.get(job, ()), first_ms, parent)
+                    change = _select_child(changes.get(job, ()), first_ms, parent, saved.get(child))
                     if change and change.state == "completed":
                         results += (child, change.detail)
         return results
@@ -124,11 +125,18 @@ class ChildResultFinder:
         return self._streams[queue]
 
 
-def _select_child(jobs: Sequence[JobChange], first_ms: int, parent: JobLine) -> JobChange | None:
+def _select_child(
+    jobs: Sequence[JobChange], first_ms: int, parent: JobLine, saved_result: str | None
+) -> JobChange | None:
     """Return the child among the jobs that have had its ID. Events do not name a job's parent."""
-    since_ms = rules.get_waiting_since_ms(parent)
+    # A saved result identifies the child even if the application's clock is behind the server's.
+    for job in jobs:
+        if job.state == "completed" and job.detail == saved_result:
+            return job
     if len(jobs) > 1:
-        jobs = [job for job in jobs if event_sort_key(job.event)[0] >= since_ms]
+        jobs = [
+            job for job in jobs if rules.may_be_pending_child(parent, event_sort_key(job.event)[0])
+        ]
     if not jobs:
         return None
     job = jobs[0]
@@ -136,4 +144,5 @@ def _select_child(jobs: Sequence[JobChange], first_ms: int, parent: JobLine) -> 
         return job
     # The child's events may have been deleted. A counter then reuses its ID at once.
     margin_ms = 0 if identity.may_be_generated(job.id) else MAX_FLOW_ADD_MS
-    return job if event_sort_key(job.added)[0] <= since_ms + margin_ms else None
+    latest_ms = rules.get_waiting_since_ms(parent) + margin_ms
+    return job if event_sort_key(job.added)[0] <= latest_ms else None

@@ -117,6 +117,6 @@ def _find_completion(
         if not is_completed:
             return None
         time_ms = event_sort_key(event)[0] if step else 0
-        if step and (len(rows) == 1 or time_ms >= rules.get_waiting_since_ms(parent)):
+        if step and (len(rows) == 1 or rules.may_be_pending_child(parent, time_ms)):
             return rules.ChildCompletion(child, to_text(detail), time_ms)
     return None
