@@ -108,6 +108,7 @@ class StreamEnv(BackupEnv):
         options = {"known": True, "watch": 0.05, "expect": self.expect}
         with archiving(self.server, self.store, **options) as self.archiver:
             self.archiver.next(InSync)
+            self.catch_up()  # after a partial resync, the missed writes are still on their way
             yield
             self.catch_up()
 
