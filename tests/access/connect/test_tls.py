@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from sturdis.access.redis import tls
+from sturdis.access.redis.client import RedisConnection
 from sturdis.health.verify import redis_target
 from sturdis.model import address
 from tests.support.running import error_code, sturdis
@@ -155,6 +157,15 @@ def test_reports_plain_connection_to_a_tls_port(tls_server):
         assert result.returncode == 13
         assert error_code(result) == "target.tls"
         assert "with rediss:// instead" in result.stderr
+
+
+def test_detecting_tls_does_not_count_as_a_rejected_connection(tmp_path, authority):
+    files = authority.certificate("jobs", "jobs")
+    with start_tls_server(tmp_path / "data", authority, files) as server:
+        for _probe in range(20):
+            assert tls.diagnose_missing_tls(address.Address(LOOPBACK, server.port))
+        with RedisConnection(address.Address(LOOPBACK, server.plain_port)) as conn:
+            assert b"rejected_connections:0\r\n" in conn.call("INFO", "stats")
 
 
 def test_rejects_unusable_tls_files_before_connecting(tmp_path, authority):

@@ -152,8 +152,11 @@ def _speaks_tls(address: Address) -> bool:
     try:
         with (
             _open_socket(address) as plain,
-            context.wrap_socket(plain, server_hostname=address.host),
+            context.wrap_socket(plain, server_hostname=address.host) as secure,
         ):
+            # In protected mode, Redis counts a client that leaves too early as rejected.
+            with suppress(OSError):
+                secure.unwrap()
             return True
     except ssl.SSLError as error:
         return "ALERT" in (error.reason or "")
