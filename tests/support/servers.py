@@ -137,6 +137,16 @@ def start_server(
             process.kill()
 
 
+def link_unlisted_binary(folder: Path) -> str:
+    """Return a name for the embedded server under which other tests do not connect to it.
+
+    `verify` finds the other servers of a machine by process name, and reads their settings.
+    """
+    binary = folder / "unlisted"
+    binary.symlink_to(binaries.find_embedded())
+    return str(binary)
+
+
 def wait_until_written(conn: RedisConnection) -> None:
     """Return once the append-only file has every acknowledged write, so that a kill loses none.
 

@@ -15,7 +15,7 @@ from tests.support.answers import GOOD_NEWS, render_output, require_nothing_hidd
 from tests.support.examining import SETTINGS, diagnose_target, get_finding, list_finding_ids
 from tests.support.faults import url_of
 from tests.support.running import sturdis
-from tests.support.servers import start_server, wait_until
+from tests.support.servers import link_unlisted_binary, start_server, wait_until
 from tests.support.worker_connections import wait_for_disconnects
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
@@ -88,7 +88,8 @@ def crash_at_start(server, log):
 def test_does_not_advise_starting_workers_in_crash_loop(tmp_path, crash_loop):
     log = tmp_path / "worker.log"
     log.touch()
-    with start_server(tmp_path / "data", *SETTINGS) as server:
+    binary = link_unlisted_binary(tmp_path)  # more connections would be reported as churn
+    with start_server(tmp_path / "data", *SETTINGS, server=binary) as server:
         subprocess.run(build_command(server, "fill"), check=True)
         with crash_loop(server, log):
             result = diagnose_target(server)

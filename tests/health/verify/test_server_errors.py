@@ -14,7 +14,7 @@ from dataclasses import replace
 import pytest
 from bullmq import Worker
 
-from sturdis.access.local import binaries, folder_scan, ports
+from sturdis.access.local import folder_scan, ports
 from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import AccessError, SturdisError
 from sturdis.health.doctor import problems, run
@@ -25,7 +25,14 @@ from sturdis.model.report import Severity
 from tests.support.examining import SETTINGS, add, diagnose_target, get_finding, list_finding_ids
 from tests.support.faults import url_of
 from tests.support.running import extract_commands, run_printed_command, sturdis
-from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, Server, start_server, wait_until
+from tests.support.servers import (
+    LOOPBACK,
+    WAIT_TIMEOUT_SECONDS,
+    Server,
+    link_unlisted_binary,
+    start_server,
+    wait_until,
+)
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -37,12 +44,9 @@ OF_THE_SETUP = {"workers.none", "clients.churn"}
 
 @pytest.fixture
 def server(tmp_path) -> Iterator[Server]:
-    # `verify` in a parallel test finds local servers by process name, and tries its password on
-    # them. These tests count failed logins.
-    binary = tmp_path / "unlisted"
-    binary.symlink_to(binaries.find_embedded())
+    binary = link_unlisted_binary(tmp_path)  # these tests count denied commands
     settings = (*SETTINGS, "--lua-time-limit", "50")
-    with start_server(tmp_path / "data", *settings, server=str(binary)) as started:
+    with start_server(tmp_path / "data", *settings, server=binary) as started:
         assert started.process.pid not in folder_scan.iter_server_pids()
         asyncio.run(add(url_of(started), JOBS))
         yield started

@@ -237,8 +237,10 @@ def _read(pid: int, name: str) -> str:
     return ""
 
 
-def describe(pid: int) -> FolderServer:
+def describe(pid: int, *, with_keys: bool = True) -> FolderServer:
     """Describe a server process: its address, whether it is in a container, and its data.
+
+    Only counting the keys connects to the server.
 
     Raises:
         OSError: The process has exited or belongs to another user.
@@ -251,7 +253,7 @@ def describe(pid: int) -> FolderServer:
         address=f"redis://{ports.LOOPBACK}:{port}" if port else "",
         is_contained=in_container,
         has_file=any(name.endswith(".aof") for name in open_files),
-        keys=ports.count_keys(port) if port and not in_container else None,
+        keys=ports.count_keys(port) if with_keys and port and not in_container else None,
     )
 
 

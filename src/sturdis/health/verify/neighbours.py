@@ -55,7 +55,7 @@ def find_neighbours(
 
 def _inspect_other_server(pid: int, our_files: set[str], file: str) -> ColocatedServer:
     try:
-        process = folder_scan.describe(pid)
+        process = folder_scan.describe(pid, with_keys=False)
     except OSError:
         return ColocatedServer(pid, "", None)
     their_settings = None
