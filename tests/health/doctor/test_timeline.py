@@ -21,6 +21,9 @@ from tests.support.worker_connections import wait_for_disconnects
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 pytestmark.append(pytest.mark.slow)
 
+RESTART_DELAY_SECONDS = 0.2
+"""Without a delay, a fast machine restarts workers often enough to also cause `clients.churn`."""
+
 
 def build_command(server, scene):
     return [tiers.program("node"), str(SUPPORT / "timelines.mjs"), str(server.port), scene]
@@ -44,6 +47,7 @@ def restart_on_exit(server, scene, log):
         with log.open("ab") as file:
             while not is_over.is_set():
                 subprocess.run(build_command(server, scene), stderr=file, check=False, timeout=120)
+                is_over.wait(RESTART_DELAY_SECONDS)
 
     supervisor = threading.Thread(target=supervise)
     supervisor.start()
