@@ -1,6 +1,7 @@
 """A healthy deployment raises no finding, whatever its profile and topology, and from wherever."""
 
 import json
+from functools import partial
 
 import pytest
 
@@ -48,10 +49,13 @@ def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_pat
 
     (container,) = deployed.get(WATCH)["spec"]["template"]["spec"]["containers"]
     _verb, target, *_options = container["args"]
-    inside = cluster.try_kubectl(
-        "-n", namespace, "exec", WATCH, "--", "sturdis", "doctor", "--json", target
-    )
-    ids = {finding["id"] for finding in json.loads(inside.stdout)["findings"]}
+    run_inside = partial(cluster.try_kubectl, "-n", namespace, "exec", WATCH, "--", "sturdis")
+    # DNS caches that the server's name did not exist when `watch` started.
+    wait_until(lambda: run_inside("cli", target, "ping").returncode == 0, "the name resolves")
+    inside = run_inside("doctor", "--json", target)
+    report = json.loads(inside.stdout)
+    assert "error" not in report, inside.stdout
+    ids = {finding["id"] for finding in report["findings"]}
     assert ids <= SLOW_DISK_FINDINGS, inside.stdout
 
 
