@@ -176,6 +176,8 @@ class JobLine(QueueRecord, kw_only=True):
     """In a bulk deletion file, whether the job had been restored, and may have run since."""
     was_orphaned: bool = False
     """In a bulk deletion file, whether the job kept its hash, and lost only its place."""
+    waited_ms: NonNegativeInt = 0
+    """In a bulk deletion file, a time on the server's clock at which a parent was waiting."""
     last_id: NonNegativeInt = 0
     """In an undo file with numeric custom IDs, the queue's ID counter."""
     lock: str = ""

@@ -252,8 +252,17 @@ def get_waiting_since_ms(parent: JobLine) -> int:
     return max(as_int(to_bytes(text)) for text in (parent.fields["timestamp"], score))
 
 
+def record_waiting_time(parent: JobLine, event_ms: int) -> JobLine:
+    """Record that a parent was read after an event, unless that event is older than the parent."""
+    is_later = event_ms >= get_waiting_since_ms(parent) - MAX_CLOCK_SKEW_MS
+    is_waiting = parent.state == "waiting-children"
+    return replace(parent, waited_ms=event_ms) if is_waiting and is_later else parent
+
+
 def may_be_pending_child(parent: JobLine, ended_ms: int) -> bool:
     """Return whether a parent can have been waiting for a job that ended at `ended_ms`."""
+    if parent.waited_ms:
+        return ended_ms > parent.waited_ms
     # The timestamp is taken before the flow is sent, so its children end in a later millisecond.
     added_ms = as_int(to_bytes(parent.fields["timestamp"]))
     return ended_ms > added_ms and ended_ms >= get_waiting_since_ms(parent)

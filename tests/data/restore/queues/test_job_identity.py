@@ -211,10 +211,13 @@ def test_parent_never_gets_the_result_of_another_job_with_its_childs_id(env):
     assert results == {"before": [b'"own"'], "after": [b'"own"'], "removed": []}
 
 
+@in_both_modes
 @pytest.mark.parametrize(
-    ("env", "clock_lag_ms"), [(StreamEnv, 0), (JournalEnv, 0), (StreamEnv, 500)], indirect=["env"]
+    ("clock_lag_ms", "is_recorded"), [(0, False), (500, False), (500, True), (60_000, True)]
 )
-def test_parent_does_not_get_the_result_of_a_job_that_ended_as_it_was_added(env, clock_lag_ms):
+def test_parent_does_not_get_the_result_of_a_job_that_ended_as_it_was_added(
+    env, clock_lag_ms, is_recorded
+):
     env.app(CHILD_SCRIPT + "await reuse('first');")
     env.plant("q", 20)
     with env.backed_up():
@@ -226,11 +229,26 @@ def test_parent_does_not_get_the_result_of_a_job_that_ended_as_it_was_added(env,
         env.app(CHILD_SCRIPT + f"await flow('child', {{timestamp: {timestamp}}});")
         env.catch_up()
         env.server.call("DEL", *env.server.call("KEYS", "bull:q:*"))
+        if is_recorded and isinstance(env, JournalEnv):
+            wait_until(lambda: env.journaled.newest().losses, "an export has the loss")
         env.app(CHILD_SCRIPT + "await finish('own');")
         await_loss(env)
     sturdis("restore", env.address, "--into", env.url, "--queue", "q", "--yes")
     env.restart(env.save())
     assert env.server.call("HVALS", "bull:q:child:processed") == (b'"own"',)
+
+
+def test_parent_from_a_file_is_stuck_if_two_jobs_can_be_its_child(env):
+    env.app(
+        CHILD_SCRIPT + "await reuse('child'); await flow('child', {timestamp: Date.now() - 500});"
+    )
+    file = env.folder / "jobs.jsonl"
+    run("queues", "export", env.url, "q", "--output", file)
+    env.server.call("DEL", *env.server.call("KEYS", "bull:q:*"))
+    env.app(CHILD_SCRIPT + "await finish('own');")
+    result = run("queues", "restore", env.url, file, "--yes", "--json")
+    assert json.loads(result.stdout)["stuck_parents"] == 1
+    assert env.server.call("HVALS", "bull:q:child:processed") == ()
 
 
 @in_both_modes

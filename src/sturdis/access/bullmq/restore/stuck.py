@@ -137,12 +137,20 @@ def _select_child(
         jobs = [
             job for job in jobs if rules.may_be_pending_child(parent, event_sort_key(job.event)[0])
         ]
-    if not jobs:
+    if not jobs or _may_be_later_job(jobs, parent):
         return None
     job = jobs[0]
     if not job.added or first_ms <= as_int(to_bytes(parent.fields["timestamp"])):
         return job
     # The child's events may have been deleted. A counter then reuses its ID at once.
     margin_ms = 0 if identity.may_be_generated(job.id) else MAX_FLOW_ADD_MS
-    latest_ms = rules.get_waiting_since_ms(parent) + margin_ms
+    latest_ms = max(rules.get_waiting_since_ms(parent), parent.waited_ms) + margin_ms
     return job if event_sort_key(job.added)[0] <= latest_ms else None
+
+
+def _may_be_later_job(jobs: Sequence[JobChange], parent: JobLine) -> bool:
+    """Return whether the second job is the child if the application's clock is behind."""
+    if parent.waited_ms or not jobs[1:] or not jobs[1].added:
+        return False
+    latest_ms = rules.get_waiting_since_ms(parent) + rules.MAX_CLOCK_SKEW_MS
+    return event_sort_key(jobs[1].added)[0] <= latest_ms

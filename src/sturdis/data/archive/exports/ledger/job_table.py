@@ -714,6 +714,8 @@ class JobTable:
         elif held and job.state not in FINISHED_STATES:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
         job = self._apply_dedup_expiry(entry, parents.apply_child_updates(self, entry, job))
+        if job.dependencies and event:
+            job = rules.record_waiting_time(job, event_sort_key(event)[0])
         return rules.apply_completions(job, parents.iter_child_results(self, entry, job))
 
     def _apply_dedup_expiry(self, entry: QueueEntry, job: JobLine) -> JobLine:
