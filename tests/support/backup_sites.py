@@ -87,6 +87,12 @@ class BackupEnv:
         assert result.returncode == bool(report["problems"])
         return report
 
+    def restore(self, *options):
+        result = sturdis("restore", self.address, "--into", self.url, *options, "--yes", "--json")
+        assert result.returncode == 0, result.stdout + result.stderr
+        report = json.loads(result.stdout)
+        return report["losses"][0] if "--loss" in options else report
+
     def restore_losses(self):
         args = ("--into", self.url, "--loss", "all", "--no-pause", "--yes")
         result = sturdis("restore", self.address, *args)

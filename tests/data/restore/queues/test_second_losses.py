@@ -4,6 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.losses import short_id
 from tests.support.backup_sites import ExportsEnv, JournalEnv, build_add_script, build_finish_script
 from tests.support.damaged_flows import requeue_orphans, undo_repair
 from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
@@ -173,6 +175,32 @@ def test_restored_bull_jobs_that_run_unobserved_are_not_lost_again(backup_env, h
 
 
 @pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("has_other_jobs", [False, True])
+@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize("completed", [0, 3])
+def test_bull_jobs_that_are_emptied_unobserved_are_a_possible_loss(
+    backup_env, has_other_jobs, is_restored, completed
+):
+    backup_env.app(build_add_script("mails", 15), "bull")
+    backup_env.export()
+    if is_restored:
+        backup_env.server.call("FLUSHALL")
+    if has_other_jobs:
+        backup_env.app(build_add_script("reports", 1), "bull")
+    backup_env.export()
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", completed) + DRAIN, "bull")
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == [({"mails": 15}, True)]
+
+    (loss,) = backup_env.held()
+    report = backup_env.restore("--loss", short_id(format_time_ms(loss.export_ms)))
+    assert len(report["may_have_run"]) == 15
+    assert backup_env.server.call("LLEN", "bull:mails:paused") == 15
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("backup_env", [ExportsEnv, JournalEnv], indirect=True)
 def test_flush_before_a_restore_is_not_blamed_for_the_bull_jobs_that_then_run(backup_env):
     backup_env.app(build_add_script("mails", 15), "bull")
     with backup_env.backed_up():
@@ -181,7 +209,8 @@ def test_flush_before_a_restore_is_not_blamed_for_the_bull_jobs_that_then_run(ba
     backup_env.server.call("FLUSHALL")
     backup_env.restore_losses()
     backup_env.app(build_finish_script("mails", 16), "bull")
-    backup_env.export(backup_env.export())
+    with backup_env.backed_up():
+        assert backup_env.status()["problems"] == []
     assert backup_env.losses() == []
 
 

@@ -144,6 +144,8 @@ class RecordedLoss(Struct, frozen=True):
     They stay in `back`, so that their other jobs are not restored twice. None if not checked."""
     settled: tuple[SettledJobs, ...] | None = None
     """For each queue that is partly restored, the jobs that are done. None if not checked."""
+    unconfirmed: tuple[Queue, ...] = ()
+    """The queues in which this export saw restored jobs, and a deletion that may be later."""
 
     @property
     def restored_queues(self) -> set[Queue]:

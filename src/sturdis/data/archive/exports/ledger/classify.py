@@ -444,6 +444,9 @@ def _classify_causes(
         kinds["unplaced"] = "drain"
         kinds["unseen"] = "drain"
         unseen.lost = due_in_gap
+    # The server's statistics can be reset, so this is only a possible loss.
+    elif entry.is_bull and not table.restart and _were_emptied(entry, due_in_gap, server):
+        unseen.lost = due_in_gap
 
     # Bull's messages do not say whether they were published before or after a deletion.
     # So the deletion explains every job that has no better explanation.
@@ -454,6 +457,12 @@ def _classify_causes(
         kinds["unplaced"] = kind
         kinds["unseen"] = kind
     return kinds
+
+
+def _were_emptied(entry: QueueEntry, due_in_gap: int, server: ServerEvidence) -> bool:
+    """Return whether too few jobs ran on the server to explain those that vanished in a gap."""
+    was_deleted = any(gap.is_data_loss for gap in entry.gaps)
+    return not was_deleted and verdicts.outnumber_removals(due_in_gap, server.removals)
 
 
 def _has_job_before_reset(table: JobTable, entry: QueueEntry) -> bool:

@@ -109,9 +109,12 @@ class LossFindings(Struct, frozen=True):
                 for name in checked.queues
             )
             settled = tuple(filter(None, settled_by_queue))
+        with_restored_jobs = {*checked.back, *(jobs.queue for jobs in checked.settled or ())}
+        unconfirmed = with_restored_jobs.intersection(self.hit) - restored
         return replace(
             checked,
             back=tuple(name for name in checked.queues if name in restored),
+            unconfirmed=tuple(name for name in checked.queues if name in unconfirmed),
             reopened=reopened and tuple(name for name in reopened if name not in adopted),
             settled=settled,
         )

@@ -20,7 +20,7 @@ from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.ledger import restored_jobs
+from sturdis.data.archive.exports.ledger import restored_jobs, verdicts
 from sturdis.data.archive.exports.ledger.job_table import (
     TERMINAL_STATES,
     JobTable,
@@ -139,12 +139,8 @@ def _find_jobs_lost_again(
             # A marker proves that the flush or restart came first, but it would be blamed.
             if table.restart or counters.flushes_since(table.base.counters):
                 return lost_ids
-            jobs = _filter_observed_jobs(store, table, loss, name, jobs, end=end)
-            missing = restored_jobs.list_missing_jobs(conn, queue, jobs)
-            unannounced = _find_unannounced_jobs(store, table, name, jobs if missing else ())
-            # The survivors show whether the others were drained, or removed one by one.
-            has_lost_jobs = any(job.id in unannounced for job in missing)
-            return lost_ids | unannounced if has_lost_jobs else lost_ids
+            jobs = _filter_restored_in_period(store, loss, name, jobs, end)
+            return lost_ids | _find_emptied_jobs(store, table, server, name, jobs, end=end)
         gaps = (gap for gap in table.base.missed if gap.since_ms > loss.export_ms)
         # Only complete events show that a job that is gone has not run.
         if any(gap.queue == name for gap in gaps):
@@ -155,24 +151,46 @@ def _find_jobs_lost_again(
     return lost_ids
 
 
-def _filter_observed_jobs(
+def _find_emptied_jobs(
     store: Store,
     table: JobTable,
-    loss: RecordedLoss,
+    server: PairedServer,
     name: Queue,
     jobs: list[RestoredJob],
     *,
     end: PeriodEnd | None,
-) -> list[RestoredJob]:
-    """Return the jobs that were restored in the table's period, and cannot have run unseen."""
-    if loss.settled is None:  # it is unknown which jobs were restored earlier
-        return []
+) -> set[str]:
+    """Return the restored Bull jobs without a message, if any of them is gone and has not run."""
+    with server.select(name) as (conn, queue):
+        missing = restored_jobs.list_missing_jobs(conn, queue, jobs)
+    unannounced = _find_unannounced_jobs(store, table, name, jobs if missing else ())
+    if unannounced and not _has_all_messages(table, name, end):
+        now_ms = clock.now_ms()
+        due = unannounced.intersection(job.id for job in jobs if job.due_ms <= now_ms)
+        removals = live.read_counters(server.masters).removals_since(table.base.counters)
+        if verdicts.outnumber_removals(sum(job.id in due for job in missing), removals):
+            table.record_gap(table.get_entry(name), "unsubscribed", now_ms)
+        else:
+            unannounced -= due
+    # The survivors show whether the others were drained, or removed one by one.
+    return unannounced if any(job.id in unannounced for job in missing) else set()
+
+
+def _has_all_messages(table: JobTable, name: Queue, end: PeriodEnd | None) -> bool:
+    """Return whether the change log would show every run of a Bull job in the table's period."""
     entry = table.entries.get(name)
     has_gaps = entry is not None and (entry.gaps or not entry.is_bull)
     # Without a later export, the change log may still lag behind the server.
-    if end is None or name not in end.followed or has_gaps or not table.base.is_journaled:
-        now_ms = clock.now_ms()
-        jobs = [job for job in jobs if job.due_ms > now_ms]
+    return bool(end and name in end.followed and not has_gaps and table.base.is_journaled)
+
+
+def _filter_restored_in_period(
+    store: Store, loss: RecordedLoss, name: Queue, jobs: list[RestoredJob], end: PeriodEnd | None
+) -> list[RestoredJob]:
+    """Return the jobs that were restored after one export, and before the next."""
+    # It is unknown which jobs were restored earlier.
+    if loss.settled is None or name in loss.unconfirmed:
+        return []
     if end is None:
         return jobs
     later = next((other for other in end.losses if other.export_ms == loss.export_ms), loss)

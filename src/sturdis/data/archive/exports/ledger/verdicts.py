@@ -203,6 +203,11 @@ def classify_silent_loss(silence: SilentLossEvidence) -> DeletionKind:
     return "drain"
 
 
+def outnumber_removals(missing_jobs: int, removals: int | None) -> bool:
+    """Return whether many of the missing jobs cannot have run, since every run takes one LREM."""
+    return removals is not None and missing_jobs - removals >= MIN_DRAINED_JOBS
+
+
 def classify_reset(
     *, has_restarted: bool, flushes: int | None, took_database: bool
 ) -> DeletionKind:
