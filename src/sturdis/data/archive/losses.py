@@ -108,6 +108,8 @@ class LostQueue(Struct, omit_defaults=True):
     """The lost jobs that kept their hash, and lost their list or sorted set."""
     childless: set[bytes] = set()
     """The lost parents that kept their hash, and lost their set of children."""
+    has_only_orphans: bool = False
+    """Whether nothing else is known to have happened to the queue in a gap."""
 
     @property
     def jobs(self) -> int:

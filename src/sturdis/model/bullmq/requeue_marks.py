@@ -1,7 +1,10 @@
-"""The marks that `queues repair` leaves in a queue's record of removed and restored jobs."""
+"""The marks that `queues repair` leaves on jobs, and in a queue's record of removed jobs."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
+
+REPAIRED_FIELD = b"repairedOn"
+"""The field that a repair adds to a job's hash, and that its undo deletes."""
 
 _REQUEUED_PREFIX = "requeued "
 """Must match `requeue_mark` in `queue.lua`."""
@@ -20,12 +23,12 @@ def parse_requeue_marks(fields: Iterable[tuple[str, str]]) -> dict[tuple[str, st
     marks = {}
     for name, value in fields:
         repaired, _space, due = value.partition(" ")
-        if (job := parse_requeued_job(name)) and repaired.isdecimal():
+        if (job := _parse_requeued_job(name)) and repaired.isdecimal():
             marks[job] = RequeueMark(int(repaired), int(due) if due.isdecimal() else None)
     return marks
 
 
-def parse_requeued_job(field: str) -> tuple[str, str] | None:
+def _parse_requeued_job(field: str) -> tuple[str, str] | None:
     """Return the ID and timestamp in the name of a requeue mark, or None for any other field."""
     if not field.startswith(_REQUEUED_PREFIX):
         return None

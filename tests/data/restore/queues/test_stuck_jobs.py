@@ -16,8 +16,11 @@ from tests.support.damaged_flows import (
     undo_repair,
 )
 from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
+from tests.support.running import sturdis
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+BULL = pytest.param("bull", marks=pytest.mark.tier("older-bullmq"))
 
 
 @pytest.fixture
@@ -82,6 +85,50 @@ def test_undoing_a_repair_makes_its_jobs_lost_again(backup_env, is_closed):
     assert backup_env.losses() == []
     assert list_old_jobs(backup_env) == [*range(1, 13)]
     assert backup_env.unfinished("mails") == 14
+
+
+@pytest.mark.parametrize("package", ["bullmq", BULL])
+@pytest.mark.parametrize("has_marks", [False, True], ids=["0.6.0", "current"])
+@pytest.mark.parametrize("undo", ["followed", "in a gap", "rollback"])
+def test_repair_that_is_undone_in_any_way_is_a_loss(backup_env, package, has_marks, undo):
+    call = backup_env.server.call
+    backup_env.app(OLD_JOBS + build_add_script("mails", 3), package)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait")
+        backup_env.app(build_add_script("mails", 2), package)
+        snapshot = backup_env.save()
+        requeue_orphans(backup_env)
+        if not has_marks:  # a stand-in for a repair by 0.6.0
+            call("DEL", "bull:mails:sturdis:removed")
+        backup_env.catch_up()
+        assert backup_env.losses() == []
+    if undo == "rollback":
+        backup_env.restart(snapshot)
+    else:
+        undo_repair(backup_env)
+    backup_env.app(build_finish_script("mails", 1), package)
+    resume_backup(backup_env, has_gap=undo == "in a gap")
+    assert backup_env.losses() == [({"mails": 3}, False)]
+
+    with backup_env.backed_up():
+        backup_env.restore_losses()
+    assert backup_env.losses() == []
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+    waiting = backup_env.server.call("LRANGE", "bull:mails:wait", 0, -1)
+    assert sorted(map(int, waiting)) == [13, 14, 15, 17]
+
+
+def test_undoing_the_release_of_a_parent_is_no_loss(backup_env):
+    add_flow(backup_env)
+    backup_env.server.call("DEL", "bull:parts:wait", *(f"bull:parts:{job}" for job in "abc"))
+    with backup_env.backed_up():
+        args = (backup_env.url, "--stuck-parents", "release", "--yes")
+        sturdis("queues", "repair", *args, cwd=backup_env.folder)
+        assert backup_env.unfinished("reports") == 1
+    undo_repair(backup_env)
+    assert backup_env.server.call("ZCARD", WAITING_PARENTS) == 1
+    resume_backup(backup_env, has_gap=False)
+    assert backup_env.losses() == []
 
 
 @pytest.mark.parametrize("is_newest_first", [False, True])

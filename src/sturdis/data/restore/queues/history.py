@@ -245,6 +245,16 @@ class QueueReplayState:
             self.load_export(lines())
         return fate == "lost" and bool(missing_jobs or missing_schedulers or missing_settings)
 
+    def record_unqueued_jobs(self, jobs: Iterable[TrackedJob], time_ms: int) -> bool:
+        """After `resume`, record those of the earlier jobs that are orphaned. Return if any are."""
+        orphans = [
+            job
+            for job in jobs
+            if _is_same_job(job, self.jobs.get(job.id)) and not self.jobs[job.id].state
+        ]
+        self._record_orphans(orphans, "lost", time_ms)
+        return bool(orphans)
+
     def has_job(self, line: QueueRecord) -> bool:
         """Return whether a line of a later export is one of the tracked jobs."""
         if not isinstance(line, JobLine) or (job := self.jobs.get(to_bytes(line.id))) is None:

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import BinaryIO
 
 from msgspec.structs import replace
@@ -71,9 +72,15 @@ class _GapComparison:
     is_untraced: bool = False
     may_lack_only_events: bool = False
     """Whether the events stream is gone or new, although the ID counter has not decreased."""
+    orphans: Collection[bytes] = ()
     done: Collection[bytes] = ()
     export_before: int | None = None
     export_after: int | None = None
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the queue is known to have lost nothing."""
+        return self.went_back is False and not self.orphans
 
 
 class StreamReplay:
@@ -199,6 +206,7 @@ class StreamReplay:
         *,
         went_back_whole: bool,
         find_new_keys: NewKeyFinder = lambda: None,
+        orphans: Mapping[Queue, Collection[bytes]] = MappingProxyType({}),
     ) -> bool:
         """Compare the data before and after a gap. Return True if anything was lost.
 
@@ -206,6 +214,7 @@ class StreamReplay:
         queues known to have lost jobs in the gap, for example to a drain, which emits no event.
         `went_back_whole` is true if the server is known to have restarted with no data or stale
         data. `find_new_keys` returns the keys that the server's snapshot lacked, if they are known.
+        `orphans` has the jobs whose repair was undone in the gap.
 
         Only one temporary server runs at a time, since each holds all the queues in memory.
         """
@@ -218,6 +227,7 @@ class StreamReplay:
                 comparisons[queue] = _GapComparison(
                     progress, went_back or None, _has_restore_marks(link, queue)
                 )
+                comparisons[queue].orphans = orphans.get(queue, ())
                 # Export now, since an unused export is cheaper than reloading the chain.
                 if went_back or went_back_whole:
                     comparisons[queue].export_before = self._load(link, queue)
@@ -233,7 +243,7 @@ class StreamReplay:
         possibly_affected = {
             queue: comparison
             for queue, comparison in comparisons.items()
-            if comparison.went_back is not False
+            if not comparison.is_intact
         }
         if unloaded := [
             queue for queue in possibly_affected if possibly_affected[queue].export_before is None
@@ -273,7 +283,7 @@ class StreamReplay:
             comparison.went_back = comparison.went_back or _was_rolled_back(
                 link, queue, comparison.progress
             )
-            if comparison.went_back is False:
+            if comparison.is_intact:
                 continue
             # Order matters: a job that runs concurrently on a live server must appear in its
             # events.
@@ -307,9 +317,11 @@ class StreamReplay:
                 trust_survivors=not (comparison.has_marks or comparison.progress.last_event),
             )
         done = {*comparison.done, *(() if self._undo_removals else untraced.kept)}
+        unqueued = [job for name in comparison.orphans if (job := history.jobs.get(name))]
         has_lost = history.resume(
             lines, period_ms.start, done, went_back=went_back, may_have_run=untraced.may_have_run
         )
+        has_lost |= history.record_unqueued_jobs(unqueued, period_ms.start)
         unwritable = self._unwritable.get(comparison.export_after, set())
         return history.track_unexportable(unwritable, is_loss=went_back) or has_lost
 

@@ -273,6 +273,7 @@ class LostJobSearch:
         start: AtOffset | RedisConnection
         went_back_whole = self._request.started_empty
         affected: set[Queue] = set()
+        orphans: dict[Queue, set[bytes]] = {}
         inherited = None
         if isinstance(after, Chain):
             inherited = read_start_record(self._store, after).get_inherited_offset(restart.position)
@@ -280,7 +281,8 @@ class LostJobSearch:
             until_ms = after.snapshots[0].time_ms
             for loss in self._confirmed_restart_losses:
                 if loss.chain == before.name:
-                    affected.update(lost.queue for lost in loss.queues)
+                    affected.update(lost.queue for lost in loss.queues if not lost.has_only_orphans)
+                    orphans |= {lost.queue: lost.orphans for lost in loss.queues if lost.orphans}
                     went_back_whole |= bool(loss.came_back)
         else:
             start = after
@@ -296,6 +298,7 @@ class LostJobSearch:
             affected,
             went_back_whole=went_back_whole,
             find_new_keys=cache(partial(find_new_keys, self._store, before, inherited)),
+            orphans=orphans,
         ):
             return False
         self._selected_events.append(restart)

@@ -5,8 +5,9 @@ A chain is a snapshot and the unbroken replication stream after it; a gap lies b
 
 import re
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -265,13 +266,32 @@ class ChainReviewer:
                 for queue in matching
             )
             unlisted = (self._exclude_listed_jobs(part, before) for part in lost)
-            if missing := [part for part in unlisted if part.jobs]:
+            missing = [part for part in unlisted if part.jobs]
+            if verdict == "lost":
+                self._add_unqueued_jobs(missing, queues, before, after)
+            if missing:
                 self._add_loss(replace(loss, queues=missing, unknown=unknown))
         lost_queues = (queue for queue in queues if verdicts[queue] == "lost")
         self._record_failed_job_loss(
             loss, {queue: job_inventory.count_failed(queue, before, after) for queue in lost_queues}
         )
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
+
+    def _add_unqueued_jobs(
+        self,
+        missing: list[LostQueue],
+        queues: Sequence[Queue],
+        before: JobInventory,
+        after: JobInventory,
+    ) -> None:
+        load_states = partial(self._get_states_at, self._chain.snapshots[0].offset)
+        parts = {part.queue: part for part in missing}
+        for queue in queues:
+            unqueued = stuck_jobs.find_unqueued_jobs(queue, before, after, load_states)
+            if queue in parts:
+                parts[queue].merge(unqueued)
+            elif unqueued.jobs:
+                missing.append(unqueued)
 
     def _have_keys_expired(self, loss: StreamLoss, before: Chain) -> bool:
         """Return whether key expiry explains a large drop in key count after a restart."""

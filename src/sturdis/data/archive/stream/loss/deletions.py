@@ -29,8 +29,7 @@ from sturdis.model.aof.resp import RESTORE_FLUSH_MARKER
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.layout import KeyRole, classify
 from sturdis.model.bullmq.queues import FINISHED_STATES, queue_from_base
-from sturdis.model.bullmq.requeue_marks import parse_requeued_job
-from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.bullmq.requeue_marks import REPAIRED_FIELD
 
 Kind = Literal["obliterate", "drain", "clean", "del", "flushdb", "flushall", "remove"]
 
@@ -77,7 +76,7 @@ _EXEC_PATTERN = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
 _DELETE_PATTERNS = (
     re.compile(rb"\r\n\$(?:3\r\n(?i:DEL)|6\r\n(?i:UNLINK))\r\n"),
     re.compile(rb":repeat\r\n"),
-    re.compile(rb"\r\nrepairedOn\r\n"),
+    re.compile(rb"\r\n%b\r\n" % REPAIRED_FIELD),
 )
 _PROCESSING_PATTERN = re.compile(
     rb"\r\nevent\r\n\$\d+\r\n(?:%b)\r\n|:active\r\n\$2\r\n-1\r\n"
@@ -286,7 +285,7 @@ class DeletionDetector:
             elif name in (b"SWAPDB", b"FLUSHDB"):  # `restore --replace`, which drops the old data
                 return []
             elif len(args) > 1:
-                deletes |= _may_delete_jobs(name, args[1])
+                deletes |= _may_delete_jobs(name, args)
                 if self._is_learning:
                     self._discover_queues(args[1:] if name in DELETE_COMMANDS else args[1:2])
         if deletes and not any(map(_is_processing, unit.writes)):
@@ -340,20 +339,27 @@ class DeletionDetector:
 
 def list_unqueued_jobs(writes: Iterable[WriteCommand]) -> list[bytes]:
     """Return the jobs that the undo of a repair orphans again. Keys are relative to the queue."""
-    fields = (
-        to_text(args[2])
-        for _db, name, args in writes
-        if name == b"HDEL" and args[1] == RESTORE_MARKERS_SUFFIX
-    )
-    return [to_bytes(job) for job, _ in filter(None, map(parse_requeued_job, fields))]
+    undone = []
+    removed: set[bytes] = set()
+    waiting_again = set()
+    for _db, name, args in writes:
+        if _is_undo_of_repair(name, args):
+            undone.append(args[1])
+        elif name in (b"LREM", b"ZREM") and args[1] in _STATE_KEYS:
+            removed.add(args[-1])
+        elif name == b"ZADD" and args[1] == b"waiting-children":  # the undo of a release
+            waiting_again.add(args[-1])
+    return [job for job in undone if job in removed and job not in waiting_again]
 
 
-def _may_delete_jobs(name: bytes, key: bytes) -> bool:
+def _is_undo_of_repair(name: bytes, args: Sequence[bytes]) -> bool:
+    return name == b"HDEL" and [*args[2:]] == [REPAIRED_FIELD]
+
+
+def _may_delete_jobs(name: bytes, args: Sequence[bytes]) -> bool:
     if name == b"ZREM":
-        return key.endswith(b":repeat")
-    if name == b"HDEL":
-        return key.endswith(RESTORE_MARKERS_SUFFIX)
-    return name in DELETE_COMMANDS
+        return args[1].endswith(b":repeat")
+    return name in DELETE_COMMANDS or _is_undo_of_repair(name, args)
 
 
 def _matches_outside_processing(body: bytes, pattern: re.Pattern[bytes]) -> bool:

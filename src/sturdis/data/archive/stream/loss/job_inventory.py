@@ -26,6 +26,7 @@ from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.invariants import MIN_INHERITED_LEAD_MS
 from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.bullmq.requeue_marks import REPAIRED_FIELD
 from sturdis.model.bullmq.text import to_text
 from sturdis.model.rdb import layouts
 
@@ -42,20 +43,21 @@ CREATE TABLE jobs (
 ) WITHOUT ROWID;
 CREATE TABLE parts (db INTEGER, key BLOB, value BLOB, stream BLOB, PRIMARY KEY (db, key));
 CREATE TABLE held (db INTEGER, key BLOB, job BLOB, PRIMARY KEY (db, key));
+CREATE TABLE repaired (db INTEGER, key BLOB, PRIMARY KEY (db, key));
 CREATE TABLE marks (db INTEGER, key BLOB, mark BLOB, value BLOB);
 CREATE INDEX marks_of_queue ON marks (db, key);
 """
 """The inventory schema.
 
 `parts` holds the keys that identify a queue: `meta`, `id` (with its value) and `events` (with its
-last ID)."""
+last ID). `repaired` can also have jobs that no longer exist."""
 
 _SET_STATE_SQL = "UPDATE jobs SET is_finished = ? WHERE db = ? AND key = ?"
 
-_TABLES = ("jobs", "parts", "held", "marks")
+_TABLES = ("jobs", "parts", "held", "repaired", "marks")
 _QUEUE_KEY_SUFFIXES = (b":meta", b":id", b":events")
 _JOB_FIELDS = frozenset(
-    (b"timestamp", b"opts", b"rjk", b"delay", b"returnvalue", b"finishedOn", b"jid")
+    (b"timestamp", b"opts", b"rjk", b"delay", b"returnvalue", b"finishedOn", b"jid", REPAIRED_FIELD)
 )
 _MAX_DIGITS = 18
 
@@ -201,8 +203,8 @@ class JobInventory:
             self._add_event(db, key, _parse_entry_id(args))
         elif name in DELETE_COMMANDS:
             self._delete(db, args[1:])
-        elif name == b"HDEL" and not {b"returnvalue", b"finishedOn"}.isdisjoint(args[2:]):
-            self._set_state(db, key, 0)  # it is retried
+        elif name == b"HDEL":
+            self._delete_fields(db, key, args[2:])
         elif name in (b"INCR", b"INCRBY", b"SET") and key.endswith(b":id"):
             before = 0 if name == b"SET" else _parse_int(self._get_part(db, key))
             self._set_part(db, key, b"%d" % (before + (_parse_int(args[2]) if args[2:] else 1)))
@@ -212,6 +214,12 @@ class JobInventory:
             self._flush(db if name == b"FLUSHDB" else None)
         elif name == b"SWAPDB":
             self._swap(int(args[1]), int(args[2]))
+
+    def _delete_fields(self, db: int, key: bytes, names: Sequence[bytes]) -> None:
+        if b"returnvalue" in names or b"finishedOn" in names:
+            self._set_state(db, key, 0)  # it is retried
+        if REPAIRED_FIELD in names:
+            self._database.execute("DELETE FROM repaired WHERE db = ? AND key = ?", (db, key))
 
     def _add_event(self, db: int, key: bytes, event: bytes) -> None:
         self._set_part(db, key, event)
@@ -224,6 +232,8 @@ class JobInventory:
             self.staging.add(db)
 
     def _set_fields(self, db: int, key: bytes, fields: Mapping[bytes, bytes]) -> None:
+        if REPAIRED_FIELD in fields:
+            self._database.execute("REPLACE INTO repaired VALUES (?, ?)", (db, key))
         is_finished = 0
         if b"returnvalue" in fields:
             is_finished = COMPLETED
@@ -347,6 +357,13 @@ class JobInventory:
         """Yield the fields of a queue's record of removed and restored jobs, oldest first."""
         query = "SELECT mark, value FROM marks WHERE db = ? AND key = ? ORDER BY rowid"
         return self._execute(query, (queue.db or 0, queue.key(RESTORE_MARKERS_SUFFIX)))
+
+    def list_repaired_ids(self, queue: Queue) -> set[bytes]:
+        """Return the IDs of the jobs that a repair has changed, unless that was undone."""
+        query = "SELECT key FROM repaired WHERE db = ? AND key > ? AND key < ?"
+        start = queue.key(b"")
+        rows = self._execute(query, (queue.db or 0, start, queue.base_bytes + b";"))
+        return {key.removeprefix(start) for (key,) in rows}
 
     def count_keys(self) -> int:
         """Return the number of job hashes plus `meta`, `id` and `events` keys."""

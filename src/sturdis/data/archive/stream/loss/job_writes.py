@@ -15,6 +15,7 @@ from sturdis.data.archive.stream.parsing import (
 )
 from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.requeue_marks import REPAIRED_FIELD
 
 
 def list_deleted_keys(writes: Sequence[WriteCommand]) -> list[bytes]:
@@ -72,5 +73,5 @@ class RestoredJobTracker:
                 lost.childless.discard(suffix)
             elif b"processedOn" in fields or b"finishedOn" in fields:
                 lost.mark_unstuck(suffix, has_started=True)
-            elif b"repairedOn" in fields:
+            elif REPAIRED_FIELD in fields:
                 lost.mark_unstuck(suffix, has_started=False)

@@ -3,7 +3,7 @@
 An orphan has lost its list or sorted set. A childless parent has lost its set of children.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 
 from sturdis.data.archive.losses import LostQueue, get_scheduler_prefix
@@ -46,6 +46,25 @@ def add_stuck_jobs(
             if not job.is_finished and job.id not in deleted:
                 lost.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
                 stuck_ids.add(job.id)
+
+
+def find_unqueued_jobs(
+    queue: Queue, before: JobInventory, after: JobInventory, load_states: Callable[[], StateKeys]
+) -> LostQueue:
+    """Return the requeued jobs that an undo or a rollback has orphaned again during a gap."""
+    lost = LostQueue(queue, has_older_marks=before.has_marks(queue), has_only_orphans=True)
+    jobs = []
+    for job_id in before.list_repaired_ids(queue) - after.list_repaired_ids(queue):
+        job = before.get_job(queue, job_id)
+        current = after.get_job(queue, job_id)
+        is_same = job and current and job.timestamp == current.timestamp
+        if job and current and is_same and not (job.is_finished or current.is_finished):
+            jobs.append(job)
+    listed = _list_known_ids(load_states(), queue, UNFINISHED_KEYS) if jobs else set()
+    for job in (job for job in jobs if job.id not in listed):
+        lost.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
+        lost.orphans.add(job.id)
+    return lost
 
 
 def exclude_listed_jobs(
