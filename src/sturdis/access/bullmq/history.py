@@ -103,6 +103,21 @@ def record_restored_file(link: RedisConnection, queue: Queue, file: str) -> None
     link.call_all([("HSET", key, f"from@{file}", "backup"), ("EXPIRE", key, HISTORY_TTL_SECONDS)])
 
 
+def record_restore_token(link: RedisConnection, queue: Queue, token: str) -> None:
+    """Record that a restore has begun. Errors are ignored, since the restore reports them."""
+    key = queue.key(HISTORY_KEY)
+    commands = [("HSET", key, f"restore@{token}", "begun"), ("EXPIRE", key, HISTORY_TTL_SECONDS)]
+    with keyspace.using_database(link, queue.db):
+        link.call_all(commands)
+
+
+def has_restore_token(link: RedisConnection, queue: Queue, token: str) -> bool:
+    """Return whether a restore's markers have survived. Raises like `read_restore_markers`."""
+    command = ("HEXISTS", queue.key(HISTORY_KEY), f"restore@{token}")
+    with keyspace.using_database(link, queue.db):
+        return execute_pipeline(link, [command]) == [1]
+
+
 def record_replaced_jobs(
     link: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]]
 ) -> None:

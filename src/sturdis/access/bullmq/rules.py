@@ -86,6 +86,8 @@ class MissingJobFacts(Struct, frozen=True, gc=False):
     may_have_run: bool = False
     drives_scheduler: bool = False
     """Whether this is a scheduler's next job, which must run for the scheduler to continue."""
+    was_restored: bool = False
+    """Whether it may have run after an earlier restore, and the user has not asked for it again."""
 
 
 class ChildCompletion(Struct, frozen=True, gc=False):
@@ -144,6 +146,8 @@ def classify_missing_job(known: MissingJobFacts, policy: RestorePolicy) -> Resto
     # Deleting a job does not stop its worker, which may have finished it.
     if known.was_running and not policy.rerun_active:
         return "interrupted"
+    if known.was_restored:
+        return "restored_before"
     if known.may_have_run:
         return "unknown"
     return "lost"

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -82,6 +83,8 @@ class RestoreOrigin:
     """Per-queue job outcomes, or None unless restoring from a backup."""
     listed: int | None = None
     """The job count shown for this loss in the list of losses."""
+    recording: Callable[[RedisConnection], AbstractContextManager[object]] = nullcontext
+    """Returns the context in which the jobs are written."""
 
     def count_jobs(self, plan: JobRestorePlan) -> RestoreJobCounts | None:
         """Count a plan's jobs like the list of losses, or return None for a user's file."""
@@ -199,6 +202,7 @@ def _restore(
     with (
         log_change(output, "restore", server, log_entry),
         progress.track_task(output, label) as show,
+        origin.recording(conn),
     ):
 
         def record_progress(restored: int) -> None:

@@ -118,7 +118,7 @@ _NO_FULL_RESTORE_CODES = (
 @click.option(
     "--again",
     is_flag=True,
-    help="In export mode, also restore jobs that were restored before and may have run since.",
+    help="Also restore jobs that were restored before and may have run since.",
 )
 @click.option(
     "--bullmq-version",

@@ -29,7 +29,7 @@ from sturdis.data.archive.stores.key_periods import ADD_KEY_HINT
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import times
 from sturdis.data.restore.plan import Latest
-from sturdis.data.restore.queues import by_loss, from_stream, pauses
+from sturdis.data.restore.queues import by_loss, earlier_restores, from_stream, pauses
 from sturdis.data.restore.queues.other_databases import OtherDatabaseLoss
 from sturdis.data.restore.queues.outcomes import (
     MAX_ITEMS_SHOWN,
@@ -39,7 +39,7 @@ from sturdis.data.restore.queues.outcomes import (
     SearchResult,
 )
 from sturdis.data.restore.queues.run import LostJobSource, mark_restored
-from sturdis.errors import OK, UNDETERMINED, ArchiveError
+from sturdis.errors import OK, UNDETERMINED, ArchiveError, SturdisError
 from sturdis.model.bullmq.queues import Queue, queue_from_base, queue_to_dict
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import DEFAULT_COMMANDS
@@ -102,6 +102,8 @@ def recover(
         ArchiveError: `archive.behind` if no deletion was found but the backup may
             have missed one.
     """
+    if server:
+        request = replace(request, target=earlier_restores.get_target_name(server))
     options = request.options
     choices = restore_jobs.JobRestoreArgs(dry_run, yes, options.policy.new_ids, options.release)
     with signals.interrupt_on_signal(), temporary_folder("undo") as folder:
@@ -122,6 +124,14 @@ def recover(
         # one.
         status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
         if recovery.outcomes and server:
+            recording = partial(
+                earlier_restores.recording_restore,
+                open_store(request.store),
+                server,
+                recovery.outcomes,
+                partial(_warn_of_missing_receipt, output),
+            )
+            origin = dataclasses.replace(origin, recording=recording)
             result = restore_jobs.perform_restore(
                 output, server, path, origin=origin, choices=choices
             )
@@ -160,6 +170,15 @@ def recover(
     return restore_jobs.RestoreOutput(status, values, text), {
         *(loss.queues if loss else request.queues)
     }
+
+
+def _warn_of_missing_receipt(output: Output, error: SturdisError) -> None:
+    output.warning(
+        "cannot record this restore in the backup",
+        why=f"{error.what}: {error.why}",
+        do="keep the backup process running. Otherwise, if the server loses these jobs again, "
+        "the next restore cannot tell that they may have run",
+    )
 
 
 def _require_full_search(
@@ -323,6 +342,9 @@ def _iter_caveats(recovery: SearchResult) -> Iterator[str]:
         )
     if uncertain_outcomes:
         yield "Any of these jobs that did run will run again."
+    if recovery.other_targets:
+        targets = units.format_list(sorted(recovery.other_targets), MAX_ITEMS_SHOWN)
+        yield f"Jobs of this loss were restored to {targets} before. Any that ran there run again."
     if number := sum(outcome.deduplicated for outcome in recovery.outcomes):
         jobs = units.pluralize(number, "deduplicated job")
         yield f"It is unknown whether the application has since added and run {jobs} again."
@@ -407,6 +429,7 @@ def _recovery_to_dict(recovery: SearchResult) -> dict[str, object]:
     values["may_have_run"] = serialize_examples("unknown")
     values["removed_schedulers"] = serialize_ids(lambda outcome: outcome.removed_schedulers)
     values["unwritable"] = serialize_ids(lambda outcome: outcome.unwritable)
+    values["other_targets"] = sorted(recovery.other_targets)
     values["unopened_until_ms"] = recovery.unopened and recovery.unopened.until_ms
     values["back_already"] = _count_already_restored(recovery)
     values["other_accidents"] = [

@@ -298,10 +298,10 @@ class QueueRestoreSession:
 
     def _validate_options(self) -> None:
         opts = self._opts
-        for option, value in (("--again", opts.again), ("--server", opts.server)):
-            if value and (why := self._source.unused_options.get(option)):
-                advice = f"remove {option}"
-                raise UsageError("usage", f"{option} would have no effect", why=why, do=advice)
+        if opts.server and (why := self._source.unused_options.get("--server")):
+            raise UsageError(
+                "usage", "--server would have no effect", why=why, do="remove --server"
+            )
         option = "--all-queues" if opts.all_queues else "--queue"
         conflicts = {
             "--queue": opts.all_queues and opts.queue,

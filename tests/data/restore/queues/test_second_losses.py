@@ -3,9 +3,11 @@
 from contextlib import ExitStack
 
 import pytest
+from msgspec.structs import replace
 
+from sturdis.data.archive import receipts
 from sturdis.data.archive.layout import format_time_ms
-from sturdis.data.archive.losses import short_id
+from sturdis.data.archive.losses import RestoreMarkers, short_id
 from tests.support.backup_sites import ExportsEnv, JournalEnv, build_add_script, build_finish_script
 from tests.support.damaged_flows import requeue_orphans, undo_repair
 from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
@@ -34,6 +36,12 @@ def restore_partly(backup_env, skipped):
         call("HDEL", "bull:mails:sturdis:removed", *(m for m in marks if m.startswith(mark)))
         call("DEL", f"bull:mails:{job}")
         call("LREM", "bull:mails:wait", 0, job)
+    (receipt,) = receipts.iter_since(backup_env.store, 0)
+    fields = call("HGETALL", "bull:mails:sturdis:removed")
+    marks = RestoreMarkers().read(zip(fields[::2], fields[1::2], strict=True))
+    written = frozenset(receipts.digest_job(*job) for job in marks)
+    queues = (replace(receipt.queues[0], jobs=written),)
+    receipts.save(backup_env.store, replace(receipt, queues=queues))
 
 
 def list_waiting_jobs(backup_env):
@@ -95,6 +103,9 @@ def test_restored_jobs_that_are_deleted_before_the_next_export_stay_restorable(
     assert sum(jobs["mails"] for jobs, _is_uncertain in backup_env.losses()) == 4
     backup_env.server.call("FLUSHALL")
     backup_env.restore_losses()
+    if deletion == OBLITERATE:  # it deletes the events, so the restored jobs may have run
+        assert list_waiting_jobs(backup_env) == [*skipped]
+        backup_env.restore("--loss", "all", "--again", "--no-pause")
     assert list_waiting_jobs(backup_env) == [1, 2, 3, 4]
 
 

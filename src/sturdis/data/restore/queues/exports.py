@@ -47,6 +47,7 @@ from sturdis.data.archive.exports.settled import SettledJobs, get_settled_jobs
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues import bull_reruns, events, pauses
+from sturdis.data.restore.queues.earlier_restores import EarlierRestores
 from sturdis.data.restore.queues.events import QueueEventLog
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
 from sturdis.errors import ArchiveError, OutputError
@@ -78,6 +79,11 @@ class ExportPart(Struct, frozen=True):
     """The queues in `undone` whose orphans were not restored."""
     settled: Sequence[SettledJobs] = ()
     """The jobs that were previously restored, in queues that still lack others."""
+
+    @property
+    def base_ms(self) -> int:
+        """The time of the last export before the jobs were lost."""
+        return self.record.accident.base_ms if self.record.accident else self.record.time_ms
 
     def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
@@ -131,6 +137,8 @@ def export_lost_jobs(
     link: RedisConnection,
     path: Path,
     options: QueueRestoreOptions,
+    *,
+    earlier: EarlierRestores | None = None,
 ) -> list[QueueRestoreOutcome]:
     """Write missing jobs that have not run to a new file, without modifying the server.
 
@@ -143,6 +151,8 @@ def export_lost_jobs(
         RefusedError: The user lacks permission to read the queues.
     """
     outcomes: dict[Queue, QueueRestoreOutcome] = {}
+    if earlier and parts:
+        earlier.load(min(part.base_ms for part in parts))
     with (
         temporary_folder("undo") as folder,
         Masters(link) as masters,
@@ -170,6 +180,7 @@ def export_lost_jobs(
                     newer=newer,
                     outcomes=outcomes,
                     orphans=OrphanIndex(store, part.record),
+                    earlier=earlier,
                 )
                 comparison.write(store, source, output)
             if is_needed:
@@ -239,6 +250,7 @@ class _Comparison:
         newer: SeenJobs,
         outcomes: dict[Queue, QueueRestoreOutcome],
         orphans: OrphanIndex,
+        earlier: EarlierRestores | None,
     ) -> None:
         self._masters = masters
         self._database = database
@@ -247,6 +259,7 @@ class _Comparison:
         self._newer = newer
         self._outcomes = outcomes
         self._orphans = orphans
+        self._earlier = earlier
         self._exported_queues = {state.name: state for state in part.queues}
         self._restored = part.get_queues_to_restore(options.policy)
         for name in self._exported_queues:
@@ -420,6 +433,11 @@ class _Comparison:
             return False
         return self._was_restored(name)
 
+    def _has_receipt(self, name: Queue, job: JobLine) -> bool:
+        """Return whether a job may have run after a restore that the backup has not seen."""
+        queue = self._outcomes[name].queue
+        return bool(self._earlier and self._earlier.may_have_run(queue, job, self._part.base_ms))
+
     def _process_job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
         """Decide and record a job's outcome, and return its export line if it is restored."""
         query = "SELECT verdict FROM verdicts WHERE at = ?"
@@ -442,6 +460,8 @@ class _Comparison:
         ):
             # A later deletion removed the markers from the earlier restore.
             job_facts = rules.MissingJobFacts("restored_before")
+        elif self._has_receipt(name, job):
+            job_facts = replace(job_facts, may_have_run=True, was_restored=not self._options.again)
 
         fate = rules.classify_missing_job(job_facts, self._options.policy)
         outcome = self._outcomes[name]
@@ -457,8 +477,9 @@ class _Comparison:
             outcome.files.add(job.file)
             if verdict == "before":
                 outcome.has_repeats = True
-            if "deid" in job.fields and job.state not in FINISHED_STATES:
-                outcome.deduplicated += 1
+            if job.state not in FINISHED_STATES:
+                outcome.deduplicated += "deid" in job.fields
+                outcome.record_loss_time(self._part.base_ms)
         if saved.state in LIST_STATES:
             job = self._keep_order(name, job, saved.place, fate)
         return job if fate in rules.RESTORABLE_DECISIONS else None

@@ -21,6 +21,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore import points, times
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.queues import choice, exports, names
+from sturdis.data.restore.queues.earlier_restores import EarlierRestores
 from sturdis.data.restore.queues.outcomes import (
     MAX_ITEMS_SHOWN,
     QueueRestoreRequest,
@@ -80,6 +81,7 @@ class ExportsSource:
             encryption.find_undecryptable_range(store, storage.list_objects(store).times),
             request.wanted,
         )
+        earlier = EarlierRestores(store, link, request.target)
         with temporary_folder("accidents") as folder:
             temp_store = FolderStore(str(folder))
             chooser = choice.ExportDeletionFinder(
@@ -95,26 +97,27 @@ class ExportsSource:
                 else:
                     selection = chooser.choose(request.wanted, only=request.only)
             outcomes = exports.export_lost_jobs(
-                store, selection.parts, link, path=path, options=request.options
+                store,
+                selection.parts,
+                link,
+                path=path,
+                options=request.options,
+                earlier=earlier if request.target else None,
             )
-        records = [
-            part.record
-            for part in selection.parts
-            if part.get_queues_to_restore(request.options.policy)
-        ]
+        policy = request.options.policy
+        parts = [part for part in selection.parts if part.get_queues_to_restore(policy)]
         return SearchResult(
             outcomes=outcomes,
             others=selection.others,
             since_ms=selection.since_ms,
             start_ms=chooser.listing.times[0],
             end_ms=chooser.listing.times[-1],
-            exports=[
-                record.accident.base_ms if record.accident else record.time_ms for record in records
-            ],
-            accidents=[record.accident for record in records if record.accident],
+            exports=[part.base_ms for part in parts],
+            accidents=[part.record.accident for part in parts if part.record.accident],
             exported_queues={state.name for part in selection.parts for state in part.queues},
             is_journaled=chooser.is_journaled,
             unopened=unopened,
+            other_targets=earlier.other_targets,
         )
 
     def require_coverage(

@@ -54,9 +54,7 @@ class StreamSource:
     """The backup location as entered by the user."""
     needs_server: ClassVar[bool] = False
     extent: ClassVar[str] = "in the period that the backup covers"
-    unused_options: ClassVar[dict[str, str]] = {
-        "--again": "it only applies to export mode, which cannot show which jobs have run"
-    }
+    unused_options: ClassVar[dict[str, str]] = {}
 
     def prepare(
         self,
@@ -133,6 +131,8 @@ class StreamSource:
                 db=db,
                 eviction=request.eviction,
                 started_empty=request.started_empty,
+                target=request.target,
+                again=request.options.again,
             )
             return stream.export_lost_jobs(
                 request=undo_request, path=path, tell=tell, live=unarchived_server, target=link

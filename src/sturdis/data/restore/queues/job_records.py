@@ -63,6 +63,8 @@ class DeletedJob(Struct, gc=False):
     """The timestamp of an older job that had the same ID after that gap."""
     may_have_run: bool = False
     """Whether the job may have survived a restart and run since."""
+    was_restored: bool = False
+    """See `rules.MissingJobFacts`."""
     is_swapped_in: bool = False
     """Whether the job came back through a full restore, which can be undone."""
     is_stranded: bool = False

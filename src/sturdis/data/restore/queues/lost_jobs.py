@@ -31,7 +31,7 @@ from sturdis.data.restore.queues.job_records import (
 )
 from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -83,6 +83,8 @@ class LostJobs:
             self.outcome.record_job(to_text(loss.job.id), fate)
             if fate in rules.RESTORABLE_DECISIONS:
                 self.restored.append(loss)
+                if loss.job.state not in FINISHED_STATES:
+                    self.outcome.record_loss_time(loss.time_ms)
             elif fate == "reused":
                 self.reused.append(loss)
         logger.debug("%s: jobs by fate: %s", queue, dict(self.outcome.jobs))
@@ -106,6 +108,7 @@ class LostJobs:
             was_running=job.state == "active" and loss.was_locked,
             may_have_run=loss.may_have_run,
             drives_scheduler=job.id in self._next_jobs and not is_older,
+            was_restored=loss.was_restored,
         )
         return rules.classify_missing_job(job_facts, self._policy)
 
@@ -117,9 +120,7 @@ class LostJobs:
         """Yield the keys of the children that the restored jobs were waiting for."""
         for loss in self.restored:
             if loss.job.state == "waiting-children":
-                saved_line = None if loss.job.source is None else load(loss.job.source)
-                line = saved_line if isinstance(saved_line, JobLine) else _EMPTY_JOB_LINE
-                yield from _apply_writes(line, loss.job).dependencies
+                yield from build_job_line(loss.job, load).dependencies
 
     def iter_unlocked_jobs(self, load: LineLoader) -> Iterator[tuple[Queue, str]]:
         """Yield the jobs that were active at a restart, and were exported without a lock."""
@@ -143,10 +144,7 @@ class LostJobs:
         predecessors = self._map_predecessors(position)
         self.outcome.files.add(file)
         for loss in sorted(self.restored, key=partial(_export_sort_key, position)):
-            saved_line = _EMPTY_JOB_LINE if loss.job.source is None else load(loss.job.source)
-            line = _apply_writes(
-                saved_line if isinstance(saved_line, JobLine) else _EMPTY_JOB_LINE, loss.job
-            )
+            line = build_job_line(loss.job, load)
             line = replace(
                 line, id=self._get_restored_id(loss), major=history.major, **common_fields
             )
@@ -235,6 +233,13 @@ def _export_sort_key(
     if is_parent and job.source is None:
         return True, (-job.rank, 0)
     return is_parent, position(job)
+
+
+def build_job_line(job: TrackedJob, load: LineLoader) -> JobLine:
+    """Return a job's line with its last ID, state and contents, but not its place in a list."""
+    saved = None if job.source is None else load(job.source)
+    line = _apply_writes(saved if isinstance(saved, JobLine) else _EMPTY_JOB_LINE, job)
+    return replace(line, id=to_text(job.id), state=job.state, place=to_text(job.score))
 
 
 def _apply_writes(line: JobLine, job: TrackedJob) -> JobLine:

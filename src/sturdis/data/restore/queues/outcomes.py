@@ -80,6 +80,8 @@ class QueueRestoreRequest(Struct, frozen=True):
     """If set, only restore evictions in this time range (Unix time in milliseconds)."""
     started_empty: bool = False
     """Whether the server is known to have restarted with no data."""
+    target: str = ""
+    """The server's name in the receipts of earlier restores, or empty to ignore them."""
 
 
 class QueueRestoreOutcome(Struct):
@@ -116,12 +118,19 @@ class QueueRestoreOutcome(Struct):
     """The ID, timestamp and file of each job whose outcome is `reused`."""
     has_lost_pause: bool = False
     """In replication mode, whether the restore brings back the queue's own pause."""
+    lost_period: range = range(0)
+    """When the unfinished jobs to restore were lost. In export mode, the export before that."""
 
     def needs_pause(self, options: QueueRestoreOptions) -> bool:
         """Return whether to add a pause that `queues resume --restored` will end."""
         if options.pause is not None:
             return options.pause
         return bool(self.jobs["unknown"]) and not self.has_lost_pause
+
+    def record_loss_time(self, time_ms: int) -> None:
+        """Extend `lost_period` to include a time."""
+        period = self.lost_period or range(time_ms, time_ms + 1)
+        self.lost_period = range(min(period.start, time_ms), max(period.stop, time_ms + 1))
 
     def record_job(self, job: str, fate: RestoreDecision) -> None:
         """Record the outcome for a job."""
@@ -167,6 +176,8 @@ class SearchResult(Struct, frozen=True, kw_only=True):
     is_journaled: bool = False
     unopened: UndecryptableRange | None = None
     """The part of the backup that was not searched because its encryption key is missing."""
+    other_targets: Collection[str] = ()
+    """The other servers to which some of these jobs were restored before."""
 
     @property
     def deletion_times(self) -> list[int]:

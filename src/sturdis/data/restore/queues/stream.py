@@ -47,7 +47,8 @@ from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.data.restore.queue_fetching import QueueFetcher
 from sturdis.data.restore.queues import locks, pauses, requeued
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
-from sturdis.data.restore.queues.lost_jobs import LostJobs
+from sturdis.data.restore.queues.earlier_restores import EarlierRestores
+from sturdis.data.restore.queues.lost_jobs import LostJobs, build_job_line
 from sturdis.data.restore.queues.outcomes import RestoreScope, SearchResult, UnrestoredDeletion
 from sturdis.data.restore.queues.replay import StreamReplay, TempServerFactory, list_all_queues
 from sturdis.data.restore.queues.results import ChildResults
@@ -75,6 +76,9 @@ class UndoRequest:
     """If set, only the keys that were evicted in this period are restored."""
     started_empty: bool = False
     """Whether the server is known to have restarted with no data."""
+    target: str = ""
+    again: bool = False
+    """See `QueueRestoreRequest` and `QueueRestoreOptions`."""
 
 
 class _ChainSpan(Struct, frozen=True):
@@ -140,6 +144,7 @@ class LostJobSearch:
         self._selected_events: list[DeletionEvent] = []
         self._skipped_events: list[DeletionEvent] = []
         self._spans_before_restarts: list[_ChainSpan] = []
+        self._other_targets: Collection[str] = ()
 
     def find_losses(
         self,
@@ -178,7 +183,26 @@ class LostJobSearch:
         if target:
             for queue, history in self.replay.histories.items():
                 requeued.exclude_requeued_jobs(target, queue, history)
+            self._flag_restored_jobs(target)
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
+
+    def _flag_restored_jobs(self, target: RedisConnection) -> None:
+        """Flag the jobs that an earlier restore wrote without the backup recording it."""
+        histories = self.replay.histories
+        times = [loss.time_ms for history in histories.values() for loss in history.losses]
+        if not (times and self._request.target):
+            return
+        earlier = EarlierRestores(self._store, target, self._request.target)
+        earlier.load(min(times))
+        for queue, history in histories.items():
+            for loss in history.losses if earlier.has_queue(queue) else ():
+                if loss.fate in ("back", "later"):
+                    continue
+                line = build_job_line(loss.job, self.replay.load)
+                if earlier.may_have_run(queue, line, loss.time_ms):
+                    loss.may_have_run = True
+                    loss.was_restored = not self._request.again
+        self._other_targets = earlier.other_targets
 
     def write(
         self,
@@ -262,6 +286,7 @@ class LostJobSearch:
             end_ms=segments.read_end_position(self._store, self._spans[-1].chain).time_ms,
             events=self._selected_events,
             gaps=self.gaps,
+            other_targets=self._other_targets,
         )
 
     def _detect_gap_loss(self, before: Chain, after: Chain | RedisConnection) -> bool:

@@ -1,0 +1,163 @@
+"""A restore does not repeat an earlier one, even if the server and the backup have no trace."""
+
+from contextlib import ExitStack
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.data.archive import receipts
+from tests.support.backup_sites import (
+    ExportsEnv,
+    JournalEnv,
+    StreamEnv,
+    build_add_script,
+    build_finish_script,
+)
+from tests.support.damaged_flows import add_flow
+from tests.support.running import sturdis
+from tests.support.servers import LOOPBACK, start_server, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+BULL = pytest.param("bull", marks=pytest.mark.tier("older-bullmq"))
+DELAYED_JOBS = build_add_script("mails", 2, "{ delay: 36e5 }")
+
+
+@pytest.fixture(params=[StreamEnv, ExportsEnv, JournalEnv])
+def backup_env(request, tmp_path):
+    with ExitStack() as stack:
+        yield request.param(tmp_path, stack)
+
+
+def lose_everything(backup_env):
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+        wait_until(lambda: backup_env.status()["open_losses"], "the loss is listed")
+
+
+def wipe(backup_env, how="flush"):
+    if how == "flush":
+        backup_env.server.call("FLUSHALL")
+        backup_env.server.call("DEBUG", "CHANGE-REPL-ID")  # or the backup would catch up
+    else:
+        backup_env.restart()
+
+
+def count_waiting_jobs(backup_env):
+    return sum(backup_env.server.call("LLEN", f"bull:mails:{part}") for part in ("wait", "paused"))
+
+
+@pytest.mark.parametrize(
+    ("package", "how"), [("bullmq", "restart"), pytest.param("bull", "flush", marks=BULL.marks)]
+)
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_restored_jobs_that_ran_unobserved_are_not_repeated(backup_env, package, how, is_resumed):
+    backup_env.app(build_add_script("mails", 5) + DELAYED_JOBS, package)
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", 3), package)
+    wipe(backup_env, how)
+    if is_resumed:
+        with backup_env.backed_up():
+            pass
+
+    report = backup_env.restore("--loss", "all")
+    assert [job["id"] for job in report["restored_before"]] == [*"12345"]
+    backup_env.restart(backup_env.save())
+    assert (count_waiting_jobs(backup_env), backup_env.unfinished("mails")) == (0, 2)
+    with backup_env.backed_up():
+        assert backup_env.status()["open_losses"]
+
+        report = backup_env.restore("--loss", "all", "--again")
+        assert len(report["may_have_run"]) == count_waiting_jobs(backup_env) == 5
+        wait_until(lambda: not backup_env.status()["open_losses"], "the loss is closed")
+
+
+def test_flow_is_skipped_whole_and_a_scheduler_continues(backup_env):
+    add_flow(backup_env)
+    backup_env.app(
+        "await flows.add({name: 'job', queueName: 'reports', opts: {jobId: 'late'},"
+        "  children: [{name: 'job', queueName: 'parts', opts: {delay: 36e5}}]});"
+        "await queue('mails').upsertJobScheduler('digest', { every: 36e5 });"
+    )
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    wipe(backup_env)
+    backup_env.restore_losses()
+    call = backup_env.server.call
+    assert call("ZRANGE", "bull:parts:delayed", 0, -1) == (b"other",)
+    assert call("EXISTS", "bull:parts:wait", "bull:reports:waiting-children") == 0
+    assert call("ZCARD", "bull:mails:repeat") == backup_env.unfinished("mails") == 1
+
+
+def test_restore_to_another_server_is_only_mentioned(backup_env):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    with start_server(backup_env.folder / "other") as other:
+        url = f"redis://{LOOPBACK}:{other.port}"
+        sturdis("restore", backup_env.address, "--into", url, "--all-queues", "--yes")
+        assert other.call("EXISTS", "bull:mails:1")
+    report = backup_env.restore("--loss", "all")
+    assert report["other_targets"] == [url]
+    assert count_waiting_jobs(backup_env) == 5
+
+
+def test_server_is_recognized_under_another_address(backup_env):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    wipe(backup_env)
+    backup_env.url = backup_env.url.replace(LOOPBACK, "localhost")
+    assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5
+
+
+def test_jobs_that_a_restore_left_out_are_not_withheld(backup_env):
+    backup_env.app("for (const jobId of 'ab') await add('mails', { jobId });")
+    lose_everything(backup_env)
+    backup_env.app("await add('mails', { jobId: 'a' });")
+    backup_env.restore_losses()
+    wipe(backup_env)
+    report = backup_env.restore("--loss", "all", "--new-ids")
+    assert [job["id"] for job in report["restored_before"]] == ["b"]
+    assert count_waiting_jobs(backup_env) == 1
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_interrupted_restore_continues_unless_its_markers_are_gone(backup_env, is_listed):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    call = backup_env.server.call
+    call("ACL", "SETUSER", "default", "-lpush", "-rpush")
+    args = ("--into", backup_env.url, "--loss", "all", "--yes")
+    assert sturdis("restore", backup_env.address, *args).returncode
+    call("ACL", "SETUSER", "default", "+@all")
+    (receipt,) = receipts.iter_since(backup_env.store, 0)
+    assert receipt.queues[0].jobs == frozenset()
+    if not is_listed:  # a stand-in for a restore that was killed
+        queues = (replace(receipt.queues[0], jobs=None),)
+        receipts.save(backup_env.store, replace(receipt, queues=queues))
+    assert backup_env.restore("--loss", "all", "--dry-run")["jobs"] == 5
+    wipe(backup_env)
+    assert backup_env.restore("--loss", "all")["jobs"] == (5 if is_listed else 0)
+
+
+def test_restore_works_if_its_receipt_cannot_be_stored(backup_env):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    (backup_env.folder / "store/restores").touch()
+    args = ("--into", backup_env.url, "--loss", "all", "--yes")
+    result = sturdis("restore", backup_env.address, *args)
+    assert "cannot record this restore in the backup" in result.stderr
+    assert (result.returncode, count_waiting_jobs(backup_env)) == (0, 5)
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_jobs_are_restored_again_if_the_change_log_shows_no_run(backup_env):
+    backup_env.plant("mails", 5)
+    with backup_env.backed_up():
+        for _loss in range(3):
+            backup_env.server.call("FLUSHALL")
+            backup_env.plant("reports", 1)  # saves waiting for a heartbeat
+            wait_until(lambda: backup_env.status()["open_losses"], "the loss is listed")
+            backup_env.restore_losses()
+            assert count_waiting_jobs(backup_env) == 5
