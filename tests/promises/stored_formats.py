@@ -70,6 +70,9 @@ FORMATS = {
         },
         FIRST,
     ),
+    "backup-receipt": Format(
+        "data.archive.receipts", "data.archive.receipts:RestoreReceipt", FIRST
+    ),
     # Backups in replication mode
     "backup-stream": Format(
         "data.archive.layout data.archive.stream.loss.loss_detection "

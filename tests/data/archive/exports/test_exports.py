@@ -269,20 +269,20 @@ def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(backup_env, whi
     )
 
 
-def test_export_used_for_comparison_is_not_restored_and_may_be_damaged(backup_env):
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_export_used_for_comparison_is_not_restored_and_may_be_damaged(backup_env, is_damaged):
     seed_jobs(backup_env.server, "mails", 2)
     backup_env.server.call("HSET", "bull:mails:meta", "concurrency", 1)
     before = backup_env.export()
     backup_env.server.call("HSET", "bull:mails:meta", "concurrency", 9)
     backup_env.export()
-    for is_damaged in (False, True):
-        if is_damaged:
-            backup_env.store.upload(
-                records.object_name(before.time_ms, records.DATA_SUFFIX), [b"damaged"]
-            )
-        backup_env.server.call("FLUSHALL")
-        assert backup_env.restore("--to", format_time_ms(before.time_ms))["jobs"] == 2
-        assert backup_env.server.call("HGET", "bull:mails:meta", "concurrency") == b"9"
+    if is_damaged:
+        backup_env.store.upload(
+            records.object_name(before.time_ms, records.DATA_SUFFIX), [b"damaged"]
+        )
+    backup_env.server.call("FLUSHALL")
+    assert backup_env.restore("--to", format_time_ms(before.time_ms))["jobs"] == 2
+    assert backup_env.server.call("HGET", "bull:mails:meta", "concurrency") == b"9"
 
 
 @pytest.mark.slow
