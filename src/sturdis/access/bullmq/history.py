@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable
+from typing import Literal
 
 from sturdis.access.bullmq import reader
 from sturdis.access.redis import keyspace
@@ -19,6 +20,8 @@ OUTDATED_FILE = "outdated"
 
 HISTORY_TTL_SECONDS = 30 * 86_400
 """Must match the expiry in `queue.lua`."""
+
+RestoreStage = Literal["begun", "ended"]
 
 
 def require_readable(link: RedisConnection, queue: Queue) -> None:
@@ -103,19 +106,26 @@ def record_restored_file(link: RedisConnection, queue: Queue, file: str) -> None
     link.call_all([("HSET", key, f"from@{file}", "backup"), ("EXPIRE", key, HISTORY_TTL_SECONDS)])
 
 
-def record_restore_token(link: RedisConnection, queue: Queue, token: str) -> None:
-    """Record that a restore has begun. Errors are ignored, since the restore reports them."""
+def record_restore_stage(
+    link: RedisConnection, queue: Queue, token: str, stage: RestoreStage
+) -> bool:
+    """Record that a restore has begun or ended. Return False if the server refuses that."""
     key = queue.key(HISTORY_KEY)
-    commands = [("HSET", key, f"restore@{token}", "begun"), ("EXPIRE", key, HISTORY_TTL_SECONDS)]
+    commands = [("HSET", key, f"restore@{token}", stage), ("EXPIRE", key, HISTORY_TTL_SECONDS)]
     with keyspace.using_database(link, queue.db):
-        link.call_all(commands)
+        return isinstance(link.call_all(commands)[0], int)
 
 
-def has_restore_token(link: RedisConnection, queue: Queue, token: str) -> bool:
-    """Return whether a restore's markers have survived. Raises like `read_restore_markers`."""
-    command = ("HEXISTS", queue.key(HISTORY_KEY), f"restore@{token}")
+def read_restore_stage(link: RedisConnection, queue: Queue, token: str) -> RestoreStage | None:
+    """Return the stage up to which the server has a restore's markers, or None if it has none.
+
+    Raises like `read_restore_markers`.
+    """
     with keyspace.using_database(link, queue.db):
-        return execute_pipeline(link, [command]) == [1]
+        (stage,) = execute_pipeline(link, [("HGET", queue.key(HISTORY_KEY), f"restore@{token}")])
+    if stage is None:
+        return None
+    return "ended" if stage == b"ended" else "begun"
 
 
 def record_replaced_jobs(

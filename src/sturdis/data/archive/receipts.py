@@ -49,8 +49,6 @@ class RestoreReceipt(Struct, frozen=True, kw_only=True):
     target: str
     """The server's address, without credentials or a database."""
     run_id: str
-    last_segment: str = ""
-    """In export mode, the end of the change log. It identifies the backup process."""
     queues: tuple[QueueReceipt, ...]
 
 

@@ -14,6 +14,7 @@ from tests.support.backup_sites import (
     build_finish_script,
 )
 from tests.support.damaged_flows import add_flow
+from tests.support.journals import JournalBackup
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
@@ -151,13 +152,71 @@ def test_restore_works_if_its_receipt_cannot_be_stored(backup_env):
     assert (result.returncode, count_waiting_jobs(backup_env)) == (0, 5)
 
 
-@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
-def test_jobs_are_restored_again_if_the_change_log_shows_no_run(backup_env):
+def test_restore_that_the_server_refuses_can_be_repeated(backup_env):
     backup_env.plant("mails", 5)
-    with backup_env.backed_up():
-        for _loss in range(3):
-            backup_env.server.call("FLUSHALL")
-            backup_env.plant("reports", 1)  # saves waiting for a heartbeat
-            wait_until(lambda: backup_env.status()["open_losses"], "the loss is listed")
-            backup_env.restore_losses()
-            assert count_waiting_jobs(backup_env) == 5
+    lose_everything(backup_env)
+    backup_env.server.call("CONFIG", "SET", "maxmemory", 1)
+    args = ("--into", backup_env.url, "--loss", "all", "--yes")
+    assert sturdis("restore", backup_env.address, *args).returncode
+    backup_env.server.call("CONFIG", "SET", "maxmemory", 0)
+    assert backup_env.restore("--loss", "all")["jobs"] == 5
+
+
+def test_snapshot_from_during_a_restore_does_not_hide_it(backup_env):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", 3))
+    wipe(backup_env)
+    (receipt,) = receipts.iter_since(backup_env.store, 0)
+    # A stand-in for such a snapshot, which has the token and none of the jobs.
+    backup_env.server.call(
+        "HSET", "bull:mails:sturdis:removed", f"restore@{receipt.token}", "begun"
+    )
+    assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5
+
+
+def test_server_is_recognized_with_another_user(backup_env):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    backup_env.server.call("ACL", "SETUSER", "admin", "on", ">secret", "~*", "+@all")
+    url = backup_env.url.replace("//", "//admin:secret@")
+    sturdis("restore", backup_env.address, "--into", url, "--loss", "all", "--yes")
+    wipe(backup_env, "restart")
+    assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5
+
+
+def test_job_that_was_held_back_is_not_repeated(backup_env):
+    backup_env.app(
+        "const options = { deduplication: { id: 'sync', keepLastIfActive: true } };"
+        "await add('mails', options);"
+        "await new library.Worker('mails', null, { connection }).getNextJob('token');"
+        "await add('mails', options);"
+    )
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", 1))
+    wipe(backup_env)
+    assert len(backup_env.restore("--loss", "all")["restored_before"]) == 1
+    assert count_waiting_jobs(backup_env) == 0
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_jobs_are_not_repeated_if_the_backup_could_not_reach_the_server(backup_env):
+    call = backup_env.server.call
+    backup_env.app(build_add_script("mails", 5))
+    call("ACL", "SETUSER", "backup", "on", ">secret", "~*", "&*", "+@all")
+    url = backup_env.url.replace("//", "//backup:secret@")
+    backup = JournalBackup(backup_env.server.port, backup_env.address, url)
+    with backup.running():
+        call("FLUSHALL")
+        wait_until(lambda: backup.newest().losses, "an export has the loss")
+        call("ACL", "SETUSER", "backup", "off")
+        call("CLIENT", "KILL", "USER", "backup")
+        backup_env.restore_losses()
+        backup_env.app(build_finish_script("mails", 3))
+        call("FLUSHALL")
+        call("ACL", "SETUSER", "backup", "on")
+        backup_env.plant("reports", 1)
+        backup.await_change("1")
+        assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5

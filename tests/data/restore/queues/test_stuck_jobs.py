@@ -118,6 +118,40 @@ def test_repair_that_is_undone_in_any_way_is_a_loss(backup_env, package, has_mar
     assert sorted(map(int, waiting)) == [13, 14, 15, 17]
 
 
+@pytest.mark.parametrize("remedy", ["restore", "second repair"])
+def test_rollback_to_before_a_remedy_is_a_loss(backup_env, remedy):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 3))
+    with backup_env.backed_up():
+        if remedy == "second repair":
+            evict_keys(backup_env.server, "bull:mails:wait")
+            requeue_orphans(backup_env)
+        evict_keys(backup_env.server, "bull:mails:wait")
+        snapshot = backup_env.save()
+        if remedy == "restore":
+            backup_env.restore_losses()
+        else:
+            requeue_orphans(backup_env)
+    assert backup_env.losses() == []
+    backup_env.restart(snapshot)
+    with backup_env.backed_up():
+        assert backup_env.losses() == [({"mails": 3}, False)]
+        backup_env.restore_losses()
+    assert backup_env.losses() == []
+    assert backup_env.unfinished("mails") == 15
+
+
+def test_new_job_with_the_id_of_a_repaired_job_is_no_orphan(backup_env, monkeypatch):
+    monkeypatch.setattr(state_keys, "MAX_IDS", 20)
+    add_job = "await add('mails', { jobId: 'sync', removeOnComplete: true });"
+    backup_env.app(add_job)
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:wait")
+        requeue_orphans(backup_env)
+        backup_env.app(build_finish_script("mails", 1) + add_job + build_add_script("mails", 30))
+    resume_backup(backup_env, has_gap=True)
+    assert backup_env.losses() == []
+
+
 def test_undoing_the_release_of_a_parent_is_no_loss(backup_env):
     add_flow(backup_env)
     backup_env.server.call("DEL", "bull:parts:wait", *(f"bull:parts:{job}" for job in "abc"))

@@ -6,7 +6,9 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from stat import S_ISREG
 
+from sturdis.access import system
 from sturdis.access.local.files import sync_folder
 from sturdis.access.timing import TimedRequest
 from sturdis.data.archive.stores import failures, key_periods, store
@@ -33,6 +35,19 @@ def _hides_newest_data(folder: str, listing: Iterable[tuple[str, int]]) -> bool:
     if key_periods.has_time(folder):
         return not any(name[0].isdigit() and name > folder for name, _size in listing)
     return folder in ("exports", "journal")
+
+
+def _give_to(owner: os.stat_result, descriptor: int) -> None:
+    with contextlib.suppress(PermissionError):  # a container or a network share may forbid it
+        os.fchown(descriptor, owner.st_uid, owner.st_gid)
+
+
+def _give_folder_to(owner: os.stat_result, folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        _give_to(owner, descriptor)
+    finally:
+        os.close(descriptor)
 
 
 class FolderStore:
@@ -128,14 +143,19 @@ class FolderStore:
     def _temporary_file(self, path: Path, chunks: Iterable[bytes]) -> Iterator[Path]:
         """Write and sync a temporary file beside `path`, and remove it after the block."""
         self._require_root()
+        owner = self._find_other_owner()
         if not path.parent.is_dir():
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if owner:
+                _give_folder_to(owner, path.parent)
             sync_folder(path.parent.parent)
         descriptor, temp_path = tempfile.mkstemp(
             prefix=TEMP_FILE_PREFIX, dir=path.parent
         )  # mode 0600
         try:
             with os.fdopen(descriptor, "wb") as file:
+                if owner:
+                    _give_to(owner, descriptor)
                 file.writelines(chunks)
                 file.flush()
                 os.fsync(file.fileno())
@@ -143,6 +163,18 @@ class FolderStore:
             yield Path(temp_path)
         finally:
             Path(temp_path).unlink(missing_ok=True)
+
+    def _find_other_owner(self) -> os.stat_result | None:
+        """If root writes to another user's backup, return that user, who must be able to read."""
+        if system.user_id() != 0 or not self._root.is_dir():
+            return None
+        owner = self._root.stat()
+        # Owning the directory alone does not entitle a user to a backup that root writes there.
+        with contextlib.suppress(FileNotFoundError):
+            files = (path.lstat() for path in self._root.iterdir() if owner.st_uid)
+            if any(S_ISREG(file.st_mode) and file.st_uid == owner.st_uid for file in files):
+                return owner
+        return None
 
     def _require_root(self) -> None:
         # Never recreate a root that has vanished: its disk may have been unmounted.

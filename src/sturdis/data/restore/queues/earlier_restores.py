@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache, cached_property, partial
+from functools import cached_property
 
 from msgspec.structs import replace
 
@@ -15,12 +15,12 @@ from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import receipts
-from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.losses import RestoreMarkers
 from sturdis.data.archive.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.errors import ArchiveError, SturdisError
+from sturdis.model import address
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
 from sturdis.model.replies import as_int
 
@@ -38,7 +38,6 @@ class EarlierRestores:
         self._store = store
         self._link = link
         self._target = target
-        self._is_still_written = cache(partial(segments.is_still_written, store))
         self._receipts: list[RestoreReceipt] = []
         self._by_queue: dict[Queue, list[tuple[RestoreReceipt, QueueReceipt]]] = {}
         self.other_targets: set[str] = set()
@@ -72,16 +71,15 @@ class EarlierRestores:
                 (receipt, part)
                 for receipt in self._receipts
                 for part in receipt.queues
-                if part.queue == name and not self._has_evidence(receipt, queue)
+                if part.queue == name and not self._has_markers(receipt, part, queue)
             ]
         return self._by_queue[queue]
 
-    def _has_evidence(self, receipt: RestoreReceipt, queue: Queue) -> bool:
-        """Return whether the markers or the backup show what happened after a restore."""
+    def _has_markers(self, receipt: RestoreReceipt, part: QueueReceipt, queue: Queue) -> bool:
         with Masters(self._link) as masters:
-            if history.has_restore_token(masters.get_connection(queue), queue, receipt.token):
-                return True
-        return self._is_same_server(receipt) and self._is_still_written(receipt.last_segment)
+            stage = history.read_restore_stage(masters.get_connection(queue), queue, receipt.token)
+        # The server may have restarted from a snapshot that was saved during the restore.
+        return stage == "ended" or (stage == "begun" and part.jobs is None)
 
     def _is_same_server(self, receipt: RestoreReceipt) -> bool:
         has_same_process = bool(receipt.run_id) and receipt.run_id == self._run_id
@@ -94,7 +92,8 @@ class EarlierRestores:
 
 def get_target_name(server: ConnectedServer) -> str:
     """Return the name that identifies a server in a receipt."""
-    return server.without_db().name
+    name = server.name
+    return str(address.parse(name).without_login()) if address.has_scheme(name) else name
 
 
 @contextmanager
@@ -109,64 +108,77 @@ def recording_restore(
 
     A backup that cannot be written does not stop the restore. `warn` is called with its error.
     """
-    outcomes = [outcome for outcome in outcomes if outcome.lost_period]
-    receipt = None
+    writer = _ReceiptWriter(store, [outcome for outcome in outcomes if outcome.lost_period])
     try:
-        if outcomes:
-            receipt = _start_receipt(store, link, get_target_name(server), outcomes)
+        writer.start(link, get_target_name(server))
     except ArchiveError as error:
         warn(error)
     try:
         yield
     finally:
         # Without its list of jobs, the receipt applies to all jobs of the loss.
-        if receipt:
-            with suppress(SturdisError, RefusedError), server.link() as new_link:
-                receipts.save(store, _add_written_jobs(new_link, receipt, outcomes))
-                receipts.remove_oldest(store)
+        with suppress(SturdisError, RefusedError):
+            writer.finish(server)
 
 
-def _start_receipt(
-    store: Store, link: RedisConnection, target: str, outcomes: Sequence[QueueRestoreOutcome]
-) -> RestoreReceipt:
-    token = secrets.token_hex(8)
-    parts = []
-    with Masters(link) as masters:
-        for outcome in outcomes:
-            history.record_restore_token(
-                masters.get_connection(outcome.queue), outcome.queue, token
+class _ReceiptWriter:
+    """Writes one restore's receipt to the backup, and its token to the server."""
+
+    def __init__(self, store: Store, outcomes: Sequence[QueueRestoreOutcome]) -> None:
+        self._store = store
+        self._outcomes = outcomes
+        self._token = secrets.token_hex(8)
+        self._queues_with_token: set[Queue] = set()
+        self._receipt: RestoreReceipt | None = None
+
+    def start(self, link: RedisConnection, target: str) -> None:
+        if not self._outcomes:
+            return
+        with Masters(link) as masters:
+            for queue in (outcome.queue for outcome in self._outcomes):
+                master = masters.get_connection(queue)
+                if history.record_restore_stage(master, queue, self._token, "begun"):
+                    self._queues_with_token.add(queue)
+        parts = (
+            QueueReceipt(
+                queue=_resolve_database(link, outcome.queue),
+                lost_since_ms=outcome.lost_period[0],
+                lost_until_ms=outcome.lost_period[-1],
             )
-            parts.append(
-                QueueReceipt(
-                    queue=_resolve_database(link, outcome.queue),
-                    lost_since_ms=outcome.lost_period[0],
-                    lost_until_ms=outcome.lost_period[-1],
-                )
-            )
-    journal = segments.list_since(store, max(part.lost_until_ms for part in parts))
-    receipt = RestoreReceipt(
-        token=token,
-        time_ms=clock.now_ms(),
-        target=target,
-        run_id=_read_run_id(link),
-        last_segment=max(journal, default=""),
-        queues=tuple(parts),
-    )
-    receipts.save(store, receipt)
-    return receipt
+            for outcome in self._outcomes
+        )
+        receipt = RestoreReceipt(
+            token=self._token,
+            time_ms=clock.now_ms(),
+            target=target,
+            run_id=_read_run_id(link),
+            queues=tuple(parts),
+        )
+        receipts.save(self._store, receipt)
+        self._receipt = receipt
 
+    def finish(self, server: ConnectedServer) -> None:
+        if self._receipt is None:
+            return
+        # After Ctrl-C, the restore's own connection may have unread replies.
+        with server.link() as link, Masters(link) as masters:
+            parts = [
+                replace(part, jobs=self._end_queue(masters.get_connection(outcome.queue), outcome))
+                for part, outcome in zip(self._receipt.queues, self._outcomes, strict=True)
+            ]
+        receipts.save(self._store, replace(self._receipt, queues=tuple(parts)))
+        receipts.remove_oldest(self._store)
 
-def _add_written_jobs(
-    link: RedisConnection, receipt: RestoreReceipt, outcomes: Sequence[QueueRestoreOutcome]
-) -> RestoreReceipt:
-    parts = []
-    with Masters(link) as masters:
-        for part, outcome in zip(receipt.queues, outcomes, strict=True):
-            master = masters.get_connection(outcome.queue)
-            jobs = frozenset(_iter_marked_jobs(master, outcome))
-            has_all_markers = history.has_restore_token(master, outcome.queue, receipt.token)
-            parts.append(replace(part, jobs=jobs) if has_all_markers else part)
-    return replace(receipt, queues=tuple(parts))
+    def _end_queue(
+        self, link: RedisConnection, outcome: QueueRestoreOutcome
+    ) -> frozenset[str] | None:
+        """Return the jobs that were written, or None if the server has lost their markers."""
+        queue = outcome.queue
+        jobs = frozenset(_iter_marked_jobs(link, outcome))
+        has_token = history.read_restore_stage(link, queue, self._token) is not None
+        if has_token:
+            history.record_restore_stage(link, queue, self._token, "ended")
+        return jobs if has_token or queue not in self._queues_with_token else None
 
 
 def _iter_marked_jobs(link: RedisConnection, outcome: QueueRestoreOutcome) -> Iterator[str]:

@@ -470,8 +470,7 @@ class _Comparison:
             outcome.added_again.append((job.id, job.fields["timestamp"], job.file))
         now_ms = self._events[name].evidence.now_ms
         if fate == "interrupted" and (held_job := rules.extract_deferred_job(job, now_ms)):
-            outcome.held_back += 1
-            self._held_back.append(held_job)
+            self._add_held_job(name, held_job)
         if fate in rules.RESTORABLE_DECISIONS:
             job = rules.prepare_for_restore(job, fate, now_ms)
             outcome.files.add(job.file)
@@ -483,6 +482,15 @@ class _Comparison:
         if saved.state in LIST_STATES:
             job = self._keep_order(name, job, saved.place, fate)
         return job if fate in rules.RESTORABLE_DECISIONS else None
+
+    def _add_held_job(self, name: Queue, job: JobLine) -> None:
+        outcome = self._outcomes[name]
+        if not self._options.again and self._has_receipt(name, job):
+            outcome.record_job(job.id, "restored_before")
+            return
+        outcome.held_back += 1
+        outcome.record_loss_time(self._part.base_ms)
+        self._held_back.append(job)
 
     def _keep_order(
         self, name: Queue, job: JobLine, ahead: str, fate: rules.RestoreDecision

@@ -65,6 +65,8 @@ class DeletedJob(Struct, gc=False):
     """Whether the job may have survived a restart and run since."""
     was_restored: bool = False
     """See `rules.MissingJobFacts`."""
+    was_held_job_restored: bool = False
+    """The same for the job that `keepLastIfActive` held back behind this one."""
     is_swapped_in: bool = False
     """Whether the job came back through a full restore, which can be undone."""
     is_stranded: bool = False

@@ -152,9 +152,10 @@ class LostJobs:
                 line.lock = self.locks.get((queue, line.id), line.lock)
             line = self.relink(line, loss.time_ms)
             yield self._set_state_and_position(line, loss, predecessors)
-            if self.is_interrupted(loss) and (
-                held_job := rules.extract_deferred_job(line, loss.time_ms)
-            ):
+            held_job = self.is_interrupted(loss) and rules.extract_deferred_job(line, loss.time_ms)
+            if held_job and loss.was_held_job_restored:
+                self.outcome.record_job(held_job.id, "restored_before")
+            elif held_job:
                 self.outcome.held_back += 1
                 yield held_job
         for name, scheduler in self._schedulers.items():

@@ -214,7 +214,7 @@ class StreamReplay:
         queues known to have lost jobs in the gap, for example to a drain, which emits no event.
         `went_back_whole` is true if the server is known to have restarted with no data or stale
         data. `find_new_keys` returns the keys that the server's snapshot lacked, if they are known.
-        `orphans` has the jobs whose repair was undone in the gap.
+        `orphans` has the jobs whose repair or restore was undone in the gap.
 
         Only one temporary server runs at a time, since each holds all the queues in memory.
         """

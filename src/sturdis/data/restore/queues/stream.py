@@ -26,7 +26,7 @@ from sturdis.access.bullmq.export_format import (
     to_text,
 )
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper, JobKey
-from sturdis.access.bullmq.rules import RestorePolicy
+from sturdis.access.bullmq.rules import RestorePolicy, extract_deferred_job
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.client import RedisConnection
@@ -202,6 +202,8 @@ class LostJobSearch:
                 if earlier.may_have_run(queue, line, loss.time_ms):
                     loss.may_have_run = True
                     loss.was_restored = not self._request.again
+                if (held := extract_deferred_job(line, loss.time_ms)) and not self._request.again:
+                    loss.was_held_job_restored = earlier.may_have_run(queue, held, loss.time_ms)
         self._other_targets = earlier.other_targets
 
     def write(

@@ -33,9 +33,6 @@ JOURNAL_PREFIX = "journal/"
 HEARTBEAT_SECONDS = 30.0
 """Maximum interval between segments while the server is up. Longer gaps indicate a failure."""
 
-HEARTBEAT_GRACE_SECONDS = 5.0
-POLL_SECONDS = 0.5
-
 OVERDUE_MS = 100_000
 """Age at which the change log is overdue. Exceeds one heartbeat plus the slowest poll."""
 
@@ -175,32 +172,9 @@ def has_stopped(store: Store, names: Iterable[str]) -> bool:
     if not ordered:
         return False
     recent = filter_since(ordered, (parse_timestamp(ordered[-1]) or 0) - OVERDUE_MS)
-    last_by_writer = {_get_writer(name): name for name in recent}
+    last_by_writer = {name.rpartition("-")[2]: name for name in recent}
     last_segments = read(store, [*last_by_writer.values()])
     return all(segment.header and segment.header.is_last for segment in last_segments)
-
-
-def is_still_written(store: Store, segment: str) -> bool:
-    """Return whether the process that wrote a segment has written others since, and still runs.
-
-    An idle process looks like a killed one, so this may wait for its next heartbeat.
-    """
-    if (time_ms := parse_timestamp(segment)) is None:
-        return False
-    while True:
-        names = list_since(store, time_ms)
-        own = [name for name in names if _get_writer(name) == _get_writer(segment)]
-        if not own or has_stopped(store, own[-1:]):
-            return False
-        if own[-1] != segment:
-            return not is_overdue(parse_timestamp(own[-1]) or 0)
-        if clock.now_ms() > time_ms + 1000 * (HEARTBEAT_SECONDS + HEARTBEAT_GRACE_SECONDS):
-            return False
-        clock.sleep(POLL_SECONDS)
-
-
-def _get_writer(name: str) -> str:
-    return name.rpartition("-")[2]
 
 
 def encode(value: SegmentHeader | JournalBlock) -> bytes:

@@ -286,8 +286,9 @@ class ChainReviewer:
     ) -> None:
         load_states = partial(self._get_states_at, self._chain.snapshots[0].offset)
         parts = {part.queue: part for part in missing}
+        earlier = [lost for lost in self._list_lost_queues() if lost.jobs]
         for queue in queues:
-            unqueued = stuck_jobs.find_unqueued_jobs(queue, before, after, load_states)
+            unqueued = stuck_jobs.find_unqueued_jobs(queue, before, after, load_states, earlier)
             if queue in parts:
                 parts[queue].merge(unqueued)
             elif unqueued.jobs:

@@ -43,14 +43,14 @@ CREATE TABLE jobs (
 ) WITHOUT ROWID;
 CREATE TABLE parts (db INTEGER, key BLOB, value BLOB, stream BLOB, PRIMARY KEY (db, key));
 CREATE TABLE held (db INTEGER, key BLOB, job BLOB, PRIMARY KEY (db, key));
-CREATE TABLE repaired (db INTEGER, key BLOB, PRIMARY KEY (db, key));
+CREATE TABLE repaired (db INTEGER, key BLOB, time BLOB, PRIMARY KEY (db, key));
 CREATE TABLE marks (db INTEGER, key BLOB, mark BLOB, value BLOB);
 CREATE INDEX marks_of_queue ON marks (db, key);
 """
 """The inventory schema.
 
 `parts` holds the keys that identify a queue: `meta`, `id` (with its value) and `events` (with its
-last ID). `repaired` can also have jobs that no longer exist."""
+last ID)."""
 
 _SET_STATE_SQL = "UPDATE jobs SET is_finished = ? WHERE db = ? AND key = ?"
 
@@ -138,6 +138,7 @@ class JobInventory:
             lambda: deque(maxlen=MAX_SAMPLES)
         )
         """Sampled event IDs for each stream, used to identify an older snapshot."""
+        self._has_repairs = False
         self.staging: set[int] = set()
         """The staging databases used by `restore --replace`."""
 
@@ -219,6 +220,10 @@ class JobInventory:
         if b"returnvalue" in names or b"finishedOn" in names:
             self._set_state(db, key, 0)  # it is retried
         if REPAIRED_FIELD in names:
+            self._forget_repair(db, key)
+
+    def _forget_repair(self, db: int, key: bytes) -> None:
+        if self._has_repairs:
             self._database.execute("DELETE FROM repaired WHERE db = ? AND key = ?", (db, key))
 
     def _add_event(self, db: int, key: bytes, event: bytes) -> None:
@@ -233,7 +238,9 @@ class JobInventory:
 
     def _set_fields(self, db: int, key: bytes, fields: Mapping[bytes, bytes]) -> None:
         if REPAIRED_FIELD in fields:
-            self._database.execute("REPLACE INTO repaired VALUES (?, ?)", (db, key))
+            self._has_repairs = True
+            repair = (db, key, fields[REPAIRED_FIELD])
+            self._database.execute("REPLACE INTO repaired VALUES (?, ?, ?)", repair)
         is_finished = 0
         if b"returnvalue" in fields:
             is_finished = COMPLETED
@@ -268,6 +275,7 @@ class JobInventory:
     def _delete(self, db: int, keys: Sequence[bytes]) -> None:
         for key in keys:
             self._set_job(db, key, None)
+            self._forget_repair(db, key)
             if b":dn:" in key:
                 self._database.execute("DELETE FROM held WHERE db = ? AND key = ?", (db, key))
             if key.endswith(_QUEUE_KEY_SUFFIXES):
@@ -358,12 +366,12 @@ class JobInventory:
         query = "SELECT mark, value FROM marks WHERE db = ? AND key = ? ORDER BY rowid"
         return self._execute(query, (queue.db or 0, queue.key(RESTORE_MARKERS_SUFFIX)))
 
-    def list_repaired_ids(self, queue: Queue) -> set[bytes]:
-        """Return the IDs of the jobs that a repair has changed, unless that was undone."""
-        query = "SELECT key FROM repaired WHERE db = ? AND key > ? AND key < ?"
+    def map_repair_times(self, queue: Queue) -> dict[bytes, int]:
+        """Return when each job was last changed by a repair, unless that was undone."""
+        query = "SELECT key, time FROM repaired WHERE db = ? AND key > ? AND key < ?"
         start = queue.key(b"")
         rows = self._execute(query, (queue.db or 0, start, queue.base_bytes + b";"))
-        return {key.removeprefix(start) for (key,) in rows}
+        return {key.removeprefix(start): _parse_int(time) for key, time in rows}
 
     def count_keys(self) -> int:
         """Return the number of job hashes plus `meta`, `id` and `events` keys."""

@@ -6,7 +6,7 @@ An orphan has lost its list or sorted set. A childless parent has lost its set o
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 
-from sturdis.data.archive.losses import LostQueue, get_scheduler_prefix
+from sturdis.data.archive.losses import LostQueue, RestoreMarkers, get_scheduler_prefix
 from sturdis.data.archive.stream.loss.deletions import (
     CHILDREN_SUFFIX,
     UNFINISHED_KEYS,
@@ -49,22 +49,45 @@ def add_stuck_jobs(
 
 
 def find_unqueued_jobs(
-    queue: Queue, before: JobInventory, after: JobInventory, load_states: Callable[[], StateKeys]
+    queue: Queue,
+    before: JobInventory,
+    after: JobInventory,
+    load_states: Callable[[], StateKeys],
+    earlier: Iterable[LostQueue],
 ) -> LostQueue:
-    """Return the requeued jobs that an undo or a rollback has orphaned again during a gap."""
+    """Return the jobs that are orphaned again, since a gap has undone their repair or restore."""
+    repair_times = after.map_repair_times(queue)
+    repairs = before.map_repair_times(queue).items()
+    unrepaired = {job for job, time_ms in repairs if repair_times.get(job, 0) < time_ms}
+    ids = unrepaired | (_list_restored_ids(before, queue) - _list_restored_ids(after, queue))
+    ids = ids.difference(*(other.stuck_ids for other in earlier if other.queue == queue))
+    jobs = [*_iter_unfinished_survivors(queue, ids, before, after)]
+    if jobs:
+        states = load_states()
+        listed = _list_known_ids(states, queue, UNFINISHED_KEYS)
+        jobs = [job for job in jobs if job.id not in listed]
+        # A marker can also expire, which says nothing about its job.
+        if not _is_tracked(states, queue, UNFINISHED_KEYS):
+            jobs = [job for job in jobs if job.id in unrepaired]
     lost = LostQueue(queue, has_older_marks=before.has_marks(queue), has_only_orphans=True)
-    jobs = []
-    for job_id in before.list_repaired_ids(queue) - after.list_repaired_ids(queue):
-        job = before.get_job(queue, job_id)
-        current = after.get_job(queue, job_id)
-        is_same = job and current and job.timestamp == current.timestamp
-        if job and current and is_same and not (job.is_finished or current.is_finished):
-            jobs.append(job)
-    listed = _list_known_ids(load_states(), queue, UNFINISHED_KEYS) if jobs else set()
-    for job in (job for job in jobs if job.id not in listed):
+    for job in jobs:
         lost.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
         lost.orphans.add(job.id)
     return lost
+
+
+def _list_restored_ids(inventory: JobInventory, queue: Queue) -> set[bytes]:
+    return {job for job, _timestamp in RestoreMarkers().read(inventory.iter_marks(queue))}
+
+
+def _iter_unfinished_survivors(
+    queue: Queue, ids: Iterable[bytes], before: JobInventory, after: JobInventory
+) -> Iterator[InventoryJob]:
+    for job in filter(None, (before.get_job(queue, job_id) for job_id in ids)):
+        current = after.get_job(queue, job.id)
+        is_unfinished = current and not (job.is_finished or current.is_finished)
+        if current and is_unfinished and current.timestamp == job.timestamp:
+            yield job
 
 
 def exclude_listed_jobs(
@@ -112,13 +135,17 @@ def subtract_requeued_jobs(
 def _iter_listed_jobs(
     before: JobInventory, states: StateKeys, queue: Queue, parts: Collection[bytes]
 ) -> Iterator[InventoryJob]:
-    if all(states.get_ids(queue.db or 0, queue.key(part)) is not None for part in parts):
+    if _is_tracked(states, queue, parts):
         ids = _list_known_ids(states, queue, parts)
         return filter(None, (before.get_job(queue, job) for job in ids))
     # The key was too large to track, so its jobs are the ones that no other state has.
     other_ids = _list_known_ids(states, queue, UNFINISHED_KEYS.difference(parts))
     before.queues()  # finds nested queues, whose jobs are then left out
     return (job for job in before.jobs(queue) if job.id not in other_ids)
+
+
+def _is_tracked(states: StateKeys, queue: Queue, parts: Iterable[bytes]) -> bool:
+    return all(states.get_ids(queue.db or 0, queue.key(part)) is not None for part in parts)
 
 
 def _list_known_ids(states: StateKeys, queue: Queue, parts: Iterable[bytes]) -> set[bytes]:
