@@ -180,6 +180,19 @@ def test_removal_also_deletes_the_files_that_killed_writers_left_long_ago(tmp_pa
     assert {path.name for path in (tmp_path / "chain").iterdir()} == {".part-in-progress", "kept"}
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder to somebody else")
+@pytest.mark.parametrize("is_backup_of_user", [False, True])
+def test_root_keeps_the_backup_of_another_user_readable(tmp_path, is_backup_of_user):
+    store = open_store(str(tmp_path))
+    store.create("marker", b"")
+    os.chown(tmp_path, 1234, 1234)
+    if is_backup_of_user:
+        os.chown(tmp_path / "marker", 1234, 1234)
+    store.upload("restores/receipt", [b""])
+    owners = {(tmp_path / name).stat().st_uid for name in ("restores", "restores/receipt")}
+    assert owners == {1234 if is_backup_of_user else 0}
+
+
 def test_missing_object_is_reported_and_can_be_deleted(store):
     with pytest.raises(ArchiveError) as exc_info:
         read_content(store, "gone")

@@ -4,8 +4,9 @@ from contextlib import ExitStack
 
 import pytest
 
+from sturdis.data.archive import rollbacks
 from sturdis.data.archive.stream.loss import state_keys
-from tests.support.backup_sites import StreamEnv, build_add_script, build_finish_script
+from tests.support.backup_sites import HOUR_MS, StreamEnv, build_add_script, build_finish_script
 from tests.support.damaged_flows import (
     CHILDREN,
     WAITING_PARENTS,
@@ -150,6 +151,18 @@ def test_new_job_with_the_id_of_a_repaired_job_is_no_orphan(backup_env, monkeypa
         backup_env.app(build_finish_script("mails", 1) + add_job + build_add_script("mails", 30))
     resume_backup(backup_env, has_gap=True)
     assert backup_env.losses() == []
+
+
+@pytest.mark.tier("older-bullmq")
+def test_empty_start_before_a_gap_does_not_prove_a_rollback(backup_env, monkeypatch):
+    # A stand-in for a backup that ended within seconds of the server's start.
+    monkeypatch.setattr(rollbacks, "UPTIME_ERROR_MS", HOUR_MS)
+    backup_env.app(OLD_JOBS, "bull")
+    with backup_env.backed_up():
+        backup_env.app(build_add_script("reports", 14), "bull")
+    backup_env.app(build_finish_script("reports", 14), "bull")
+    resume_backup(backup_env, has_gap=True)
+    assert [jobs for jobs, is_unknown in backup_env.losses() if not is_unknown] == []
 
 
 def test_undoing_the_release_of_a_parent_is_no_loss(backup_env):

@@ -67,7 +67,7 @@ class RestartGap:
         ]
         if inherited is not None:
             suspects = self._find_queues_with_adds(suspects, inherited)
-        elif record.loaded_keys != 0:
+        elif record.loaded_keys != 0 or _has_unrestored_survivors(comparisons, after):
             cutoffs = [other.cutoff for other in comparisons.values() if other.cutoff]
             is_recent = record.time_ms - self.loss.time_ms <= rollbacks.MAX_KEY_COUNT_AGE_MS
             lacks_keys = rollbacks.has_loaded_too_few_keys(
@@ -114,6 +114,13 @@ class RestartGap:
                     if args[1:] and (queue := counters.pop((db, args[1]), None)):
                         changed.append(queue)
         return changed
+
+
+def _has_unrestored_survivors(
+    comparisons: Mapping[Queue, QueueGapComparison], after: JobInventory
+) -> bool:
+    """Return whether the server has older jobs, so its empty start was before the gap."""
+    return any(other.survivors and not after.has_marks(name) for name, other in comparisons.items())
 
 
 def find_new_keys(store: Store, chain: Chain, offset: int | None) -> set[tuple[int, bytes]] | None:
