@@ -153,6 +153,13 @@ def classify_missing_job(known: MissingJobFacts, policy: RestorePolicy) -> Resto
     return "lost"
 
 
+def could_start_by(job: JobLine, time_ms: int) -> bool:
+    """Return whether a job is unfinished, and not delayed until after a time."""
+    if job.state == "delayed":
+        return float(job.place) / DELAY_SCORE_MULTIPLIER <= time_ms
+    return job.state not in FINISHED_STATES
+
+
 def is_custom_job_id(job: str, options: str | None = None) -> bool:
     """Check for a custom job ID, which makes a later job with the same ID a duplicate.
 

@@ -181,14 +181,20 @@ class QueueRestoreSession:
                     yield second_result
 
     def _suggest_acknowledging(self, loss: OpenLoss, result: RestoreOutput) -> None:
-        """Say how to close a loss that stays open, so that `--new-ids` can still restore it."""
-        is_for_reader = not (self._output.json or self._opts.dry_run or self._opts.new_ids)
-        if result.has_reused_ids and loss.is_recorded and not loss.is_quiet and is_for_reader:
-            command = loss_screen.format_accept_command(
-                loss, BackupCommandBuilder(self._opts.store)
+        """Say how to close a loss that stays open, so that its skipped jobs stay restorable."""
+        if self._output.json or self._opts.dry_run or loss.is_quiet or not loss.is_recorded:
+            return
+        if result.values["restored_before"]:
+            purpose = (
+                "The loss stays open. Add --again to restore the jobs that may have run. "
+                "If you do not need them, acknowledge the loss:"
             )
+        elif result.has_reused_ids and not self._opts.new_ids:
             purpose = "If the status still lists the jobs that were added again, acknowledge them:"
-            self._output.text(screen.format_suggestion(purpose, command))
+        else:
+            return
+        command = loss_screen.format_accept_command(loss, BackupCommandBuilder(self._opts.store))
+        self._output.text(screen.format_suggestion(purpose, command))
 
     def _recover(
         self,

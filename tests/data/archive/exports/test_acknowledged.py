@@ -68,5 +68,6 @@ def test_reports_jobs_that_were_restored_and_lost_again(site, suffix):
     acknowledge_and_damage(site, suffix)
     site.server.call("FLUSHDB")
     (loss,) = list_live_losses(site)
-    site.follow_advice(loss.advice)
+    assert len(site.restore("--loss", loss.short_id)["restored_before"]) == 20
+    site.restore("--loss", loss.short_id, "--again")
     assert site.unfinished("mails") == 20

@@ -84,7 +84,8 @@ def test_flow_is_skipped_whole_and_a_scheduler_continues(backup_env):
     lose_everything(backup_env)
     backup_env.restore_losses()
     wipe(backup_env)
-    backup_env.restore_losses()
+    args = ("--into", backup_env.url, "--loss", "all", "--no-pause", "--yes")
+    assert "The loss stays open" in sturdis("restore", backup_env.address, *args).stdout
     call = backup_env.server.call
     assert call("ZRANGE", "bull:parts:delayed", 0, -1) == (b"other",)
     assert call("EXISTS", "bull:parts:wait", "bull:reports:waiting-children") == 0

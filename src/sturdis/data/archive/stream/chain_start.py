@@ -1,10 +1,12 @@
 """What the backup process observed about the server when it started a chain."""
 
+from collections.abc import Mapping
+
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.layout import Chain, SnapshotRecord
+from sturdis.data.archive import layout, rollbacks, segments
+from sturdis.data.archive.layout import Chain, SnapshotRecord, StreamPosition
 from sturdis.data.archive.stores.store import Store
 
 
@@ -17,11 +19,23 @@ class ChainStartRecord(SnapshotRecord, frozen=True):
     """The position up to which the server has an earlier server process's writes, if reported."""
     from_disk: bool | UnsetType = UNSET
     """Whether the server wrote this snapshot to its own disk."""
+    kept_running: bool | UnsetType = UNSET
+    """Whether the server is known to be the process that the previous chain followed."""
 
     def get_inherited_offset(self, position: str) -> int | None:
         """Return the offset of `inherited`, if it is in the same history as `position`."""
         history, _colon, offset = (self.inherited or "").partition(":")
         return int(offset) if history and position.startswith(history) else None
+
+
+def has_kept_running(info: Mapping[str, str], now: StreamPosition, end: StreamPosition) -> bool:
+    """Return whether the server is the process that a chain followed up to `end`.
+
+    Redis also changes its replication ID after an hour without replicas, but keeps its offset.
+    """
+    started_ms = rollbacks.find_start_ms(info, now.time_ms)
+    is_older = started_ms is not None and started_ms + rollbacks.UPTIME_ERROR_MS < end.time_ms
+    return is_older and now.offset >= end.offset
 
 
 def read_start_record(store: Store, chain: Chain) -> ChainStartRecord:

@@ -21,7 +21,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import address
-from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.replies import as_int
 
 
@@ -190,9 +190,9 @@ def _iter_marked_jobs(link: RedisConnection, outcome: QueueRestoreOutcome) -> It
 
 def _could_have_started(job: JobLine, now_ms: int) -> bool:
     # A flow is restored or skipped as a whole.
-    if job.state == "delayed" and not is_in_flow(job):
-        return float(job.place) / DELAY_SCORE_MULTIPLIER <= now_ms + rules.MAX_CLOCK_SKEW_MS
-    return job.state not in FINISHED_STATES
+    if is_in_flow(job):
+        return job.state not in FINISHED_STATES
+    return rules.could_start_by(job, now_ms + rules.MAX_CLOCK_SKEW_MS)
 
 
 def _resolve_database(link: RedisConnection, queue: Queue) -> Queue:

@@ -39,7 +39,11 @@ from sturdis.data.restore.plan import AtOffset
 from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.job_records import DeletedJob
 from sturdis.data.restore.queues.outcomes import RestoreScope
-from sturdis.data.restore.queues.untraced import UntracedJobs, classify_missing_jobs
+from sturdis.data.restore.queues.untraced import (
+    UntracedJobs,
+    classify_missing_jobs,
+    find_runnable_jobs,
+)
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.changes import find_finished_jobs
 from sturdis.model.bullmq.queues import Queue, queue_from_base
@@ -72,6 +76,8 @@ class _GapComparison:
     is_untraced: bool = False
     may_lack_only_events: bool = False
     """Whether the events stream is gone or new, although the ID counter has not decreased."""
+    could_run_unseen: bool = False
+    """Whether workers could run jobs during the gap, and no events show which."""
     orphans: Collection[bytes] = ()
     done: Collection[bytes] = ()
     export_before: int | None = None
@@ -207,6 +213,7 @@ class StreamReplay:
         went_back_whole: bool,
         find_new_keys: NewKeyFinder = lambda: None,
         orphans: Mapping[Queue, Collection[bytes]] = MappingProxyType({}),
+        kept_running: bool = False,
     ) -> bool:
         """Compare the data before and after a gap. Return True if anything was lost.
 
@@ -214,7 +221,8 @@ class StreamReplay:
         queues known to have lost jobs in the gap, for example to a drain, which emits no event.
         `went_back_whole` is true if the server is known to have restarted with no data or stale
         data. `find_new_keys` returns the keys that the server's snapshot lacked, if they are known.
-        `orphans` has the jobs whose repair or restore was undone in the gap.
+        `orphans` has the jobs whose repair or restore was undone in the gap. `kept_running` means
+        that the server was up during the gap, so that workers could run jobs.
 
         Only one temporary server runs at a time, since each holds all the queues in memory.
         """
@@ -239,6 +247,10 @@ class StreamReplay:
             else nullcontext(start) as link
         ):
             self._read_after_gap(link, comparisons)
+            for queue, comparison in comparisons.items() if kept_running else ():
+                with keyspace.using_database(link, queue.db or 0):
+                    has_events = events.has_events(link, queue, comparison.progress.last_event)
+                comparison.could_run_unseen = not has_events
 
         possibly_affected = {
             queue: comparison
@@ -316,6 +328,9 @@ class StreamReplay:
                 period_ms.stop,
                 trust_survivors=not (comparison.has_marks or comparison.progress.last_event),
             )
+        if comparison.could_run_unseen:
+            before = (line for _reference, line in self._iter_lines(comparison.export_before))
+            untraced.may_have_run |= find_runnable_jobs(before, period_ms.stop)
         done = {*comparison.done, *(() if self._undo_removals else untraced.kept)}
         unqueued = [job for name in comparison.orphans if (job := history.jobs.get(name))]
         has_lost = history.resume(

@@ -4,11 +4,11 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine, QueueLine, QueueRecord, to_bytes
 from sturdis.data.archive import rollbacks
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.rollbacks import PreRestartJob, Presence, identify_job
-from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
 
 
 class UntracedJobs(Struct):
@@ -17,6 +17,12 @@ class UntracedJobs(Struct):
     kept: set[bytes] = set()
     """Jobs that survived the rollback, and so have since run or been removed."""
     may_have_run: set[bytes] = set()
+
+
+def find_runnable_jobs(lines: Iterable[QueueRecord], until_ms: int) -> set[bytes]:
+    """Return the IDs of the jobs that a worker could have started by a time."""
+    jobs = (line for line in lines if isinstance(line, JobLine))
+    return {to_bytes(job.id) for job in jobs if rules.could_start_by(job, until_ms)}
 
 
 def classify_missing_jobs(
@@ -47,8 +53,7 @@ def classify_missing_jobs(
             is_same = timestamps[line.id] == line.fields["timestamp"]
             presence = "present" if is_same else "id_reused"
         jobs[to_bytes(line.id)] = PreRestartJob(*identify_job(line), presence)
-        is_due = line.state != "delayed" or float(line.place) / DELAY_SCORE_MULTIPLIER <= until_ms
-        if is_due and not is_paused and line.state not in FINISHED_STATES:
+        if rules.could_start_by(line, until_ms) and not is_paused:
             runnable.add(to_bytes(line.id))
 
     cutoff = rollbacks.find_cutoff(jobs.values(), counter)

@@ -1,6 +1,5 @@
 """Resumes replication where the backup ends, or starts a new chain with a snapshot."""
 
-from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from threading import Event
 
@@ -15,7 +14,7 @@ from sturdis.data.archive.notices import ResumePosition, SnapshotStarted
 from sturdis.data.archive.segments import SnapshotUpload
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import require_writable
-from sturdis.data.archive.stream.chain_start import ChainStartRecord
+from sturdis.data.archive.stream.chain_start import ChainStartRecord, has_kept_running
 from sturdis.data.archive.stream.primary import FullResync, PartialResync, ReplicationConnection
 from sturdis.data.archive.stream.writer import resync_gate, succession
 from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
@@ -129,7 +128,9 @@ class ReplicationHandshake:
         self.has_begun = True
         upload = self._store_snapshot(server, chain.snapshot_name(start))
         loaded_keys = rollbacks.count_loaded_keys(server.info)
-        if _has_kept_running(server.info, start, chains):
+        ends = [chain.last for chain in chains if chain.snapshots]
+        kept_running = bool(ends) and has_kept_running(server.info, start, ends[-1])
+        if kept_running:
             loaded_keys = None
         inherited_offset = replies.get_int_field(server.info, "second_repl_offset") - 1
         inherited = layout.format_position(server.info.get("master_replid2", ""), inherited_offset)
@@ -150,6 +151,7 @@ class ReplicationHandshake:
             loaded_keys=UNSET if loaded_keys is None else loaded_keys,
             inherited=inherited if inherited_offset >= 0 else UNSET,
             from_disk=server.has_saved_snapshot or UNSET,
+            kept_running=kept_running or UNSET,
         )
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)
@@ -194,18 +196,3 @@ class ReplicationHandshake:
                 if increments is not None and info.get("run_id") == server.info.get("run_id"):
                     return increments
         return UNSET
-
-
-def _has_kept_running(
-    info: Mapping[str, str], start: StreamPosition, chains: Sequence[Chain]
-) -> bool:
-    """Return whether the server is the process that the last chain followed.
-
-    Redis also changes its replication ID after an hour without replicas, but keeps its offset.
-    """
-    ends = [chain.last for chain in chains if chain.snapshots]
-    started_ms = rollbacks.find_start_ms(info, start.time_ms)
-    if not ends or started_ms is None:
-        return False
-    is_older = started_ms + rollbacks.UPTIME_ERROR_MS < ends[-1].time_ms
-    return is_older and start.offset >= ends[-1].offset
