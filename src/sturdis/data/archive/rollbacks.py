@@ -121,7 +121,7 @@ def has_started_empty(info: Mapping[str, str]) -> bool:
 def count_loaded_keys(info: Mapping[str, str]) -> int | None:
     """Return how many keys the server started with, or None if it may have had another source."""
     loaded = info.get("rdb_last_load_keys_loaded", "")
-    is_known = loaded.isdecimal() and info.get("aof_enabled") == "0" and not _was_replica(info)
+    is_known = loaded.isdecimal() and info.get("aof_enabled") == "0" and not was_replica(info)
     return int(loaded) if is_known else None
 
 
@@ -139,7 +139,7 @@ def has_loaded_too_few_keys(
 
 def has_replayed_aof(info: Mapping[str, str]) -> bool:
     """Return whether a server's data comes from its append-only file, and not from a snapshot."""
-    return info.get("aof_enabled") == "1" and not _was_replica(info)
+    return info.get("aof_enabled") == "1" and not was_replica(info)
 
 
 def count_increments(info: Mapping[str, str], commandstats: Mapping[str, str]) -> int | None:
@@ -149,7 +149,8 @@ def count_increments(info: Mapping[str, str], commandstats: Mapping[str, str]) -
     return replies.sum_command_stats(commandstats, "incr") if is_reliable else None
 
 
-def _was_replica(info: Mapping[str, str]) -> bool:
+def was_replica(info: Mapping[str, str]) -> bool:
+    """Return whether a server has inherited its data from another server process."""
     return bool(info.get("master_replid2", "").strip("0"))
 
 

@@ -35,7 +35,7 @@ def has_kept_running(info: Mapping[str, str], now: StreamPosition, end: StreamPo
     """
     started_ms = rollbacks.find_start_ms(info, now.time_ms)
     is_older = started_ms is not None and started_ms + rollbacks.UPTIME_ERROR_MS < end.time_ms
-    return is_older and now.offset >= end.offset
+    return is_older and now.offset >= end.offset and not rollbacks.was_replica(info)
 
 
 def read_start_record(store: Store, chain: Chain) -> ChainStartRecord:
