@@ -1,6 +1,7 @@
 """A server that crashed on its snapshot or single file starts as before after the repair."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -28,6 +29,14 @@ def repair_as_advised(data):
     return json.loads(sturdis("repair", str(data), "--yes", "--json").stdout)
 
 
+def find_job_among_jobs(snapshot):
+    """Return the offset of a job far from the start and from the lists. Key order is random."""
+    keys = [*re.finditer(rb"bull:mails:(\d?)", snapshot)]
+    middle = range(JOBS // 2, JOBS - 5)
+    index = next(at for at in middle if all(key[1] for key in keys[at - 5 : at + 5]))
+    return keys[index].start()
+
+
 def read_jobs(server):
     ids = server.call("LRANGE", "bull:mails:wait", 0, -1)
     ids += server.call("ZRANGE", "bull:mails:delayed", 0, -1)
@@ -43,7 +52,7 @@ def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
         add_jobs(server)
         server.call("SAVE")
     content = dump.read_bytes()
-    offset = content.index(b"bull:mails:151")
+    offset = find_job_among_jobs(content)
     damaged = content[: offset - 2] + b"\xf1" * 40 + content[offset + 38 :]
     dump.write_bytes(damaged)
 
