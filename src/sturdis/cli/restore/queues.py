@@ -102,8 +102,6 @@ def recover(
         ArchiveError: `archive.behind` if no deletion was found but the backup may
             have missed one.
     """
-    if server:
-        request = replace(request, target=earlier_restores.get_target_name(server))
     options = request.options
     choices = restore_jobs.JobRestoreArgs(dry_run, yes, options.policy.new_ids, options.release)
     with signals.interrupt_on_signal(), temporary_folder("undo") as folder:
@@ -124,14 +122,7 @@ def recover(
         # one.
         status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
         if recovery.outcomes and server:
-            recording = partial(
-                earlier_restores.recording_restore,
-                open_store(request.store),
-                server,
-                recovery.outcomes,
-                partial(_warn_of_missing_receipt, output),
-            )
-            origin = dataclasses.replace(origin, recording=recording)
+            origin = _add_receipt(output, origin, request.store, server)
             result = restore_jobs.perform_restore(
                 output, server, path, origin=origin, choices=choices
             )
@@ -172,13 +163,23 @@ def recover(
     }
 
 
-def _warn_of_missing_receipt(output: Output, error: SturdisError) -> None:
-    output.warning(
-        "cannot record this restore in the backup",
-        why=f"{error.what}: {error.why}",
-        do="keep the backup process running. Otherwise, if the server loses these jobs again, "
-        "the next restore cannot tell that they may have run",
+def _add_receipt(
+    output: Output, origin: restore_jobs.RestoreOrigin, store: str, server: ConnectedServer
+) -> restore_jobs.RestoreOrigin:
+    """Return an origin whose restore leaves a receipt in the backup."""
+
+    def warn(error: SturdisError) -> None:
+        output.warning(
+            "cannot record this restore in the backup",
+            why=f"{error.what}: {error.why}",
+            do="keep the backup process running. Otherwise, if the server loses these jobs again, "
+            "the next restore cannot tell that they may have run",
+        )
+
+    recording = partial(
+        earlier_restores.recording_restore, open_store(store), server, origin.outcomes or (), warn
     )
+    return dataclasses.replace(origin, recording=recording)
 
 
 def _require_full_search(
@@ -254,6 +255,7 @@ def _find_lost_jobs(
 ) -> SearchResult:
     if server is None:
         return source.find(request, None, path, show_copy_progress)
+    request = replace(request, target=earlier_restores.get_target_name(server))
     with (
         server.link() as link,
         scripts.translate_redis_errors(link, f"{server.name} does not allow reading its queues"),

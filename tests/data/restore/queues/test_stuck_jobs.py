@@ -4,9 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.data.archive import rollbacks
 from sturdis.data.archive.stream.loss import state_keys
-from tests.support.backup_sites import HOUR_MS, StreamEnv, build_add_script, build_finish_script
+from tests.support.backup_sites import StreamEnv, build_add_script, build_finish_script
 from tests.support.damaged_flows import (
     CHILDREN,
     WAITING_PARENTS,
@@ -28,6 +27,12 @@ BULL = pytest.param("bull", marks=pytest.mark.tier("older-bullmq"))
 def backup_env(tmp_path):
     with ExitStack() as stack:
         yield StreamEnv(tmp_path, stack)
+
+
+def lengthen_wait_list(backup_env):
+    """Make the list too long for the backup to track its IDs."""
+    add_ids = "for id = 1, ARGV[1] do redis.call('LPUSH', KEYS[1], 'gone-' .. id) end"
+    backup_env.server.call("EVAL", add_ids, 1, "bull:mails:wait", state_keys.MAX_IDS)
 
 
 def resume_backup(backup_env, *, has_gap):
@@ -141,25 +146,23 @@ def test_rollback_to_before_a_remedy_is_a_loss(backup_env, remedy):
     assert backup_env.unfinished("mails") == 15
 
 
-def test_new_job_with_the_id_of_a_repaired_job_is_no_orphan(backup_env, monkeypatch):
-    monkeypatch.setattr(state_keys, "MAX_IDS", 20)
+def test_new_job_with_the_id_of_a_repaired_job_is_no_orphan(backup_env):
     add_job = "await add('mails', { jobId: 'sync', removeOnComplete: true });"
     backup_env.app(add_job)
     with backup_env.backed_up():
         evict_keys(backup_env.server, "bull:mails:wait")
         requeue_orphans(backup_env)
-        backup_env.app(build_finish_script("mails", 1) + add_job + build_add_script("mails", 30))
+        backup_env.app(build_finish_script("mails", 1) + add_job)
+    lengthen_wait_list(backup_env)
     resume_backup(backup_env, has_gap=True)
     assert backup_env.losses() == []
 
 
 @pytest.mark.tier("older-bullmq")
-def test_empty_start_before_a_gap_does_not_prove_a_rollback(backup_env, monkeypatch):
-    # A stand-in for a backup that ended within seconds of the server's start.
-    monkeypatch.setattr(rollbacks, "UPTIME_ERROR_MS", HOUR_MS)
-    backup_env.app(OLD_JOBS, "bull")
-    with backup_env.backed_up():
-        backup_env.app(build_add_script("reports", 14), "bull")
+def test_empty_start_before_a_gap_does_not_prove_a_rollback(backup_env):
+    """The backup ends so soon after the server's start that the uptime allows for a restart."""
+    backup_env.app(OLD_JOBS + build_add_script("reports", 14), "bull")
+    resume_backup(backup_env, has_gap=False)
     backup_env.app(build_finish_script("reports", 14), "bull")
     resume_backup(backup_env, has_gap=True)
     assert [jobs for jobs, is_unknown in backup_env.losses() if not is_unknown] == []
@@ -266,8 +269,7 @@ def test_bull_empty_loses_delayed_jobs_too(backup_env):
 
 def test_finds_the_jobs_of_a_list_that_is_too_long_to_track(backup_env):
     backup_env.app(OLD_JOBS + build_add_script("mails", 2))
-    add_ids = "for id = 1, ARGV[1] do redis.call('LPUSH', KEYS[1], 'gone-' .. id) end"
-    backup_env.server.call("EVAL", add_ids, 1, "bull:mails:wait", state_keys.MAX_IDS)
+    lengthen_wait_list(backup_env)
     with backup_env.backed_up():
         backup_env.server.call("DEL", "bull:mails:wait")
     assert backup_env.losses() == [({"mails": 2}, False)]
