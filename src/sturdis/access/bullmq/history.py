@@ -102,18 +102,22 @@ def record_restored_file(link: RedisConnection, queue: Queue, file: str) -> None
 
     Errors are ignored, since the only consequence is that `restore` offers the file again.
     """
+    _write_field(link, queue, f"from@{file}", "backup")
+
+
+def _write_field(link: RedisConnection, queue: Queue, name: str, value: str) -> bool:
+    """Set a field and renew the record's expiry. Return False if the server refuses the field."""
     key = queue.key(HISTORY_KEY)
-    link.call_all([("HSET", key, f"from@{file}", "backup"), ("EXPIRE", key, HISTORY_TTL_SECONDS)])
+    replies = link.call_all([("HSET", key, name, value), ("EXPIRE", key, HISTORY_TTL_SECONDS)])
+    return isinstance(replies[0], int)
 
 
 def record_restore_stage(
     link: RedisConnection, queue: Queue, token: str, stage: RestoreStage
 ) -> bool:
     """Record that a restore has begun or ended. Return False if the server refuses that."""
-    key = queue.key(HISTORY_KEY)
-    commands = [("HSET", key, f"restore@{token}", stage), ("EXPIRE", key, HISTORY_TTL_SECONDS)]
     with keyspace.using_database(link, queue.db):
-        return isinstance(link.call_all(commands)[0], int)
+        return _write_field(link, queue, f"restore@{token}", stage)
 
 
 def read_restore_stage(link: RedisConnection, queue: Queue, token: str) -> RestoreStage | None:

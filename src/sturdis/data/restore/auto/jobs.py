@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
+from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import (
     ORPHANED,
     JobLine,
@@ -15,7 +16,7 @@ from sturdis.access.bullmq.export_format import (
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey, find_conflicting_flow_jobs
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.model.bullmq.identity import NextJobIndex
-from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 WORKER_CLOCK_ERROR_MS = 2_000
 """Allowance for clock skew, since workers use their own clocks to decide when a job is due."""
@@ -41,9 +42,7 @@ def may_have_run(job: JobLine, doubts: RerunRisk, *, is_paused: bool) -> bool:
     # A pause does not stop the jobs that are running.
     if is_paused and job.state != "active":
         return False
-    if job.state == "delayed":
-        return float(job.place) / DELAY_SCORE_MULTIPLIER <= doubts.until_ms + WORKER_CLOCK_ERROR_MS
-    return True
+    return rules.could_start_by(job, doubts.until_ms + WORKER_CLOCK_ERROR_MS)
 
 
 def select_withheld(

@@ -246,7 +246,7 @@ class QueueReplayState:
         return fate == "lost" and bool(missing_jobs or missing_schedulers or missing_settings)
 
     def record_unqueued_jobs(self, jobs: Iterable[TrackedJob], time_ms: int) -> bool:
-        """After `resume`, record those of the earlier jobs that are orphaned. Return if any are."""
+        """After `resume`, record the jobs that are now orphaned. Return True if there are any."""
         orphans = [
             job
             for job in jobs
