@@ -4,10 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.access.local import clock
-from sturdis.data.archive import rollbacks
+from sturdis.data.archive.notices import InSync
 from tests.support.backup_sites import ExportsEnv, StreamEnv, build_add_script, build_finish_script
-from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -21,20 +19,19 @@ def backup_env(request, tmp_path):
 
 
 @pytest.mark.parametrize("package", ["bullmq", BULL])
-@pytest.mark.parametrize("sequel", ["nothing", "new replication ID", "resync"])
-def test_jobs_that_are_flushed_in_a_gap_may_have_run(backup_env, package, sequel):
-    call = backup_env.server.call
-    known_running_ms = clock.now_ms() + 2 * rollbacks.UPTIME_ERROR_MS
+@pytest.mark.parametrize("cause", ["flush", "restart"])
+@pytest.mark.parametrize("resyncs", [False, True])
+def test_jobs_that_are_lost_in_a_gap_may_have_run(backup_env, package, cause, resyncs):
     backup_env.app(build_add_script("mails", 5) + "await add('mails', { delay: 36e5 });", package)
-    if sequel != "nothing" and isinstance(backup_env, StreamEnv):
-        wait_until(lambda: clock.now_ms() > known_running_ms, "the uptime rules out a restart")
     with backup_env.backed_up():
         pass
     backup_env.app(build_finish_script("mails", 2), package)
-    call("FLUSHALL")
-    if sequel != "nothing":
-        call("DEBUG", "CHANGE-REPL-ID")
-    if sequel == "resync":
+    if cause == "flush":
+        backup_env.server.call("FLUSHALL")
+    else:
+        backup_env.restart()
+    if resyncs:
+        backup_env.server.call("DEBUG", "CHANGE-REPL-ID")
         with backup_env.backed_up():
             pass
     report = backup_env.restore("--all-queues")
@@ -53,3 +50,19 @@ def test_queue_keeps_running_if_its_events_show_which_jobs_ran(backup_env):
     backup_env.app(build_finish_script("mails", 2) + "await queue('mails').drain();")
     assert backup_env.restore("--loss", "all")["may_have_run"] == []
     assert backup_env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"5", b"4", b"3")
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+@pytest.mark.parametrize("cause", ["restart", "flush after a disconnect"])
+def test_running_backup_rules_out_runs_only_if_the_server_stopped(backup_env, cause):
+    backup_env.plant("mails", 3)
+    with backup_env.backed_up():
+        if cause == "restart":
+            backup_env.restart()
+        else:
+            disconnect = ("CLIENT", "KILL", "TYPE", "replica")
+            backup_env.server.call_all([disconnect, ("FLUSHALL",), ("DEBUG", "CHANGE-REPL-ID")])
+        backup_env.archiver.next(InSync)
+    report = backup_env.restore("--all-queues")
+    assert backup_env.unfinished("mails") == 3
+    assert len(report["may_have_run"]) == (0 if cause == "restart" else 3)

@@ -19,8 +19,8 @@ class ChainStartRecord(SnapshotRecord, frozen=True):
     """The position up to which the server has an earlier server process's writes, if reported."""
     from_disk: bool | UnsetType = UNSET
     """Whether the server wrote this snapshot to its own disk."""
-    kept_running: bool | UnsetType = UNSET
-    """Whether the server is known to be the process that the previous chain followed."""
+    observed_stop: bool | UnsetType = UNSET
+    """Whether the previous chain followed its server until it stopped, so no job ran in between."""
 
     def get_inherited_offset(self, position: str) -> int | None:
         """Return the offset of `inherited`, if it is in the same history as `position`."""

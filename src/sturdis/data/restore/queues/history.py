@@ -41,6 +41,7 @@ from sturdis.data.restore.queues.job_records import (
     parse_zadd_members,
     update_hash,
 )
+from sturdis.data.restore.queues.untraced import UntracedJobs
 from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.events import STARTED_STATES
 from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES
@@ -192,7 +193,7 @@ class QueueReplayState:
         done: Collection[bytes],
         *,
         went_back: bool,
-        may_have_run: Collection[bytes] = (),
+        untraced: UntracedJobs | None = None,
     ) -> bool:
         """Resume from the export taken after a gap. Return True if any data was lost.
 
@@ -202,7 +203,7 @@ class QueueReplayState:
             done: The jobs known to have finished or been removed during the gap.
             went_back: Whether the queue is known to have been rolled back. If not, missing
                 jobs may have finished or been removed during the gap.
-            may_have_run: Jobs that may have survived the restart and run without any record.
+            untraced: The jobs that may have run without any record.
         """
         old_jobs = self.jobs
         old_schedulers = self._schedulers
@@ -222,7 +223,9 @@ class QueueReplayState:
             other = self.jobs.get(job.id)
             if other and not rules.is_added_later(other.timestamp, job.timestamp):
                 loss.outdated_timestamp = other.timestamp
-            loss.may_have_run = job.id in may_have_run
+            if untraced:
+                loss.is_untraced = job.id in untraced.may_have_run
+                loss.may_have_run = loss.is_untraced or job.id in untraced.runnable_in_gap
             self._record_loss(job, loss)
 
         missing_schedulers = [name for name in old_schedulers if name not in self._schedulers]

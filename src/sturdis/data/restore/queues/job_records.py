@@ -62,7 +62,9 @@ class DeletedJob(Struct, gc=False):
     outdated_timestamp: bytes = b""
     """The timestamp of an older job that had the same ID after that gap."""
     may_have_run: bool = False
-    """Whether the job may have survived a restart and run since."""
+    """Whether the job may have run without the backup recording it."""
+    is_untraced: bool = False
+    """Whether that is because it may have survived a restart. See `JobLine.is_untraced`."""
     was_restored: bool = False
     """See `rules.MissingJobFacts`."""
     was_held_job_restored: bool = False

@@ -220,7 +220,7 @@ class LostJobs:
         is_paused = "paused" in self.history.lost_settings
         if state == "waiting" and is_paused and self.history.has_paused_list:
             state = "paused"
-        line = replace(line, state=state, place=place, is_untraced=loss.may_have_run)
+        line = replace(line, state=state, place=place, is_untraced=loss.is_untraced)
         return rules.prepare_for_restore(line, self.decide_outcome(loss), loss.time_ms)
 
 

@@ -213,7 +213,7 @@ class StreamReplay:
         went_back_whole: bool,
         find_new_keys: NewKeyFinder = lambda: None,
         orphans: Mapping[Queue, Collection[bytes]] = MappingProxyType({}),
-        kept_running: bool = False,
+        is_unobserved: bool = False,
     ) -> bool:
         """Compare the data before and after a gap. Return True if anything was lost.
 
@@ -221,8 +221,8 @@ class StreamReplay:
         queues known to have lost jobs in the gap, for example to a drain, which emits no event.
         `went_back_whole` is true if the server is known to have restarted with no data or stale
         data. `find_new_keys` returns the keys that the server's snapshot lacked, if they are known.
-        `orphans` has the jobs whose repair or restore was undone in the gap. `kept_running` means
-        that the server was up during the gap, so that workers could run jobs.
+        `orphans` has the jobs whose repair or restore was undone in the gap. `is_unobserved` means
+        that the server may have been up during the gap, so that workers could run jobs.
 
         Only one temporary server runs at a time, since each holds all the queues in memory.
         """
@@ -247,7 +247,7 @@ class StreamReplay:
             else nullcontext(start) as link
         ):
             self._read_after_gap(link, comparisons)
-            for queue, comparison in comparisons.items() if kept_running else ():
+            for queue, comparison in comparisons.items() if is_unobserved else ():
                 with keyspace.using_database(link, queue.db or 0):
                     has_events = events.has_events(link, queue, comparison.progress.last_event)
                 comparison.could_run_unseen = not has_events
@@ -330,11 +330,11 @@ class StreamReplay:
             )
         if comparison.could_run_unseen:
             before = (line for _reference, line in self._iter_lines(comparison.export_before))
-            untraced.may_have_run |= find_runnable_jobs(before, period_ms.stop)
+            untraced.runnable_in_gap = find_runnable_jobs(before, period_ms.stop)
         done = {*comparison.done, *(() if self._undo_removals else untraced.kept)}
         unqueued = [job for name in comparison.orphans if (job := history.jobs.get(name))]
         has_lost = history.resume(
-            lines, period_ms.start, done, went_back=went_back, may_have_run=untraced.may_have_run
+            lines, period_ms.start, done, went_back=went_back, untraced=untraced
         )
         has_lost |= history.record_unqueued_jobs(unqueued, period_ms.start)
         unwritable = self._unwritable.get(comparison.export_after, set())

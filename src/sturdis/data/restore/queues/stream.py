@@ -29,14 +29,13 @@ from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper, JobKe
 from sturdis.access.bullmq.rules import RestorePolicy, extract_deferred_job
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import layout, losses, segments
-from sturdis.data.archive.layout import Chain, StreamPosition, StreamSegment
+from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.chain_start import has_kept_running, read_start_record
+from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.data.archive.stream.loss import loss_detection, review, unrecorded
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex, scan
 from sturdis.data.archive.stream.loss.deletions import DeletionDetector, DeletionEvent, group_traces
@@ -54,7 +53,6 @@ from sturdis.data.restore.queues.outcomes import RestoreScope, SearchResult, Unr
 from sturdis.data.restore.queues.replay import StreamReplay, TempServerFactory, list_all_queues
 from sturdis.data.restore.queues.results import ChildResults
 from sturdis.model.bullmq.queues import Queue, queue_from_base
-from sturdis.model.replies import get_int_field
 
 _QUEUE_KEY_PATTERN = re.compile(rb":(?:id|meta|wait)\r\n")
 
@@ -304,9 +302,12 @@ class LostJobSearch:
         affected: set[Queue] = set()
         orphans: dict[Queue, set[bytes]] = {}
         inherited = None
+        is_unobserved = True
         if isinstance(after, Chain):
-            inherited = read_start_record(self._store, after).get_inherited_offset(restart.position)
-            start = _get_chain_start(self._store, after)
+            record = read_start_record(self._store, after)
+            inherited = record.get_inherited_offset(restart.position)
+            is_unobserved = record.observed_stop is not True
+            start = AtOffset(after.snapshots[0].offset, record.history)
             until_ms = after.snapshots[0].time_ms
             for loss in self._confirmed_restart_losses:
                 if loss.chain == before.name:
@@ -328,26 +329,13 @@ class LostJobSearch:
             went_back_whole=went_back_whole,
             find_new_keys=cache(partial(find_new_keys, self._store, before, inherited)),
             orphans=orphans,
-            kept_running=self._has_kept_running(before, after, restart.history),
+            is_unobserved=is_unobserved,
         ):
             return False
         self._selected_events.append(restart)
         since_ms = restart.time_ms - locks.MAX_RENEWAL_INTERVAL_MS
         self._spans_before_restarts.append(_ChainSpan(before, time_ms=since_ms))
         return True
-
-    def _has_kept_running(
-        self, before: Chain, after: Chain | RedisConnection, history: str
-    ) -> bool:
-        """Return whether the server is known to have been up during the gap after a chain."""
-        if isinstance(after, Chain):
-            record = read_start_record(self._store, after)
-            return record.history == history or record.kept_running is True
-        info = client.info(after)
-        if not isinstance(info, dict):
-            return False
-        now = StreamPosition(0, get_int_field(info, "master_repl_offset"), clock.now_ms())
-        return info.get("master_replid") == history or has_kept_running(info, now, before.last)
 
     @cached_property
     def _review(self) -> LossReview:

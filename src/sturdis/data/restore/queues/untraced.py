@@ -12,11 +12,14 @@ from sturdis.data.archive.rollbacks import PreRestartJob, Presence, identify_job
 
 
 class UntracedJobs(Struct):
-    """IDs of missing jobs that may have survived the rollback."""
+    """IDs of jobs that may have run without any record, if they are missing after a gap."""
 
     kept: set[bytes] = set()
     """Jobs that survived the rollback, and so have since run or been removed."""
     may_have_run: set[bytes] = set()
+    """Jobs that may have survived the rollback, and run since."""
+    runnable_in_gap: set[bytes] = set()
+    """Jobs that may have run before they were lost, while nothing was backed up."""
 
 
 def find_runnable_jobs(lines: Iterable[QueueRecord], until_ms: int) -> set[bytes]:

@@ -180,6 +180,8 @@ class Archiver(ArchiverState):
         reconnect.
         """
         logger.debug("retrying replication after %s", error)
+        if error.code == "archive.store":  # then no attempt was made to reach the server
+            self.lost_run_id = ""
         if error.code == "archive.no_room":
             self._report_low_memory(error)
             return pause

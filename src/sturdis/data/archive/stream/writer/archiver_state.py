@@ -119,6 +119,8 @@ class ArchiverState:
         """Position after the end marker that this process wrote to the last chain."""
         self.stored: ResumePosition | None = None
         """The current end of the backup, or None while not replicating."""
+        self.lost_run_id = ""
+        """The server that was followed until it went away, unless it may have worked since."""
         self.has_buffered_writes = Event()
         self.wants_snapshot = Event()
         """Event that requests a full resync to start a new chain."""

@@ -129,8 +129,7 @@ class ReplicationHandshake:
         upload = self._store_snapshot(server, chain.snapshot_name(start))
         loaded_keys = rollbacks.count_loaded_keys(server.info)
         ends = [chain.last for chain in chains if chain.snapshots]
-        kept_running = bool(ends) and has_kept_running(server.info, start, ends[-1])
-        if kept_running:
+        if ends and has_kept_running(server.info, start, ends[-1]):
             loaded_keys = None
         inherited_offset = replies.get_int_field(server.info, "second_repl_offset") - 1
         inherited = layout.format_position(server.info.get("master_replid2", ""), inherited_offset)
@@ -151,7 +150,7 @@ class ReplicationHandshake:
             loaded_keys=UNSET if loaded_keys is None else loaded_keys,
             inherited=inherited if inherited_offset >= 0 else UNSET,
             from_disk=server.has_saved_snapshot or UNSET,
-            kept_running=kept_running or UNSET,
+            observed_stop=bool(archiver.lost_run_id) or UNSET,
         )
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)

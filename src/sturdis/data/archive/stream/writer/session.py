@@ -148,6 +148,8 @@ class ReplicationSession(ReplicationHandshake):
                 raise connection_errors.connection_lost_error(
                     archiver.address, link_guard.SHUTDOWN_REASON
                 )
+            if self._get_master_run_id(server) == archiver.lost_run_id:
+                archiver.lost_run_id = ""
             if self._expects_full_resync(server) and not self._prepare_full_resync(server):
                 self.is_postponed = True
                 return
@@ -168,8 +170,7 @@ class ReplicationSession(ReplicationHandshake):
         archiver.publish_schedule(self.position.chain)
         self._acknowledge(server, self.position.offset)
         archiver.known, archiver.stored = self.position.chain, self.position
-        source = archiver.source
-        run_id = source.get_master_run_id(server.info) if source else server.info.get("run_id", "")
+        run_id = self._get_master_run_id(server)
         archiver.report_progress(
             InSync(
                 server=server.server,
@@ -185,12 +186,18 @@ class ReplicationSession(ReplicationHandshake):
         except StreamError as error:
             raise connection_errors.unresponsive_error(archiver.address, str(error)) from error
         finally:
+            is_current = self._get_lag_seconds(time.monotonic()) < archiver.every + STALLED_SECONDS
+            archiver.lost_run_id = run_id if is_current else ""
             # The last upload can take any time, unless we are stopping. In that case, the link
             # tells the next backup process to wait for this one.
             if not self._stop.is_set():
                 server.disconnect("the backup stopped reading")
             if not archiver.lease.is_lost:
                 self._flush(pending)
+
+    def _get_master_run_id(self, server: ReplicationConnection) -> str:
+        source = self._archiver.source
+        return source.get_master_run_id(server.info) if source else server.info.get("run_id", "")
 
     def _follow(self, server: ReplicationConnection, pending: ReplicationBuffer) -> None:
         archiver = self._archiver
