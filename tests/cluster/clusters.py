@@ -17,10 +17,11 @@ from typing import Any
 from lightkube import ApiError, Client
 from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources.apps_v1 import StatefulSet
-from lightkube.resources.core_v1 import Namespace, PersistentVolume
+from lightkube.resources.core_v1 import Namespace, PersistentVolume, Pod
 
 from sturdis.access.kubernetes.kubeconfig import load_lightkube_config
 from tests.cluster.machine import places
+from tests.support.servers import wait_until
 
 OPT_IN_ENV_VAR = "STURDIS_TEST_CLUSTER"
 """Set to 1 by `make test-cluster` to allow tests to use the user's cluster."""
@@ -76,6 +77,24 @@ class Cluster:
         """Create or change objects."""
         listed = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
         self.kubectl("apply", "-n", namespace, "-f", "-", given=json.dumps(listed))
+
+    def delete_pods(self, namespace: str, *args: str) -> None:
+        """Run `kubectl delete pod`, and wait until each named pod is gone or has been replaced.
+
+        kubectl's own wait can hang on a pod that a StatefulSet has recreated under the same name.
+        See https://github.com/kubernetes/kubernetes/issues/135562.
+        """
+        with self.api() as api:
+
+            def list_uids() -> set[str]:
+                listed = (pod.metadata for pod in api.list(Pod, namespace=namespace))
+                return {meta.uid for meta in listed if meta.name in args}
+
+            deleted = list_uids()
+            self.kubectl("delete", "pod", "-n", namespace, *args, "--wait=false")
+            wait_until(
+                lambda: deleted.isdisjoint(list_uids()), "the pods are gone", seconds=300, every=0.2
+            )
 
     def wait_ready(self, namespace: str, *pods: str, timeout: str = WAIT_TIMEOUT) -> None:
         """Wait until the pods exist and are ready."""

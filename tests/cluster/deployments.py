@@ -46,6 +46,9 @@ class RunningDeployment:
     def kubectl(self, *args: str) -> str:
         return self.cluster.kubectl("-n", self.namespace, *args)
 
+    def delete_pods(self, *args: str) -> None:
+        self.cluster.delete_pods(self.namespace, *args)
+
     def get(self, *args: str) -> Any:
         return self.cluster.get("-n", self.namespace, *args)
 

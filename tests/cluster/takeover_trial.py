@@ -118,7 +118,7 @@ class _Trial:
             user.sync(user.old_application)  # the team's next release must not prune Redis
 
         user.log("restart the pod")
-        self.live.kubectl("delete", "pod", self.pod)
+        self.live.delete_pods(self.pod)
         self.cluster.wait_ready(self.old.namespace, self.pod)
         with prometheus.run_declared_prometheus(
             self.cluster, self.client.namespace, self.folder

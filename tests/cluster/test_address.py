@@ -115,7 +115,7 @@ def test_service_follows_master_without_losing_jobs(deployed, report_metrics):
     deployed.assert_passes_verify()
 
     def delete(pod, _witness):
-        deployed.kubectl("delete", "pod", pod)
+        deployed.delete_pods(pod)
 
     def freeze(pod, witness):
         pid = get_server_pid(deployed, pod)

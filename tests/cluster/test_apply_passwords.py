@@ -74,7 +74,7 @@ def test_both_passwords_work_without_a_restart(applying):
     assert [ping_with_password(applying, word).strip() for word in (old, new)] == ["PONG", "PONG"]
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
     assert get_changes(applying.apply()) == {}
-    applying.kubectl("delete", "pod", "redis-0")
+    applying.delete_pods("redis-0")
     applying.cluster.wait_ready(applying.namespace, "redis-0")
     assert [ping_with_password(applying, word).strip() for word in (old, new)] == ["PONG", "PONG"]
 

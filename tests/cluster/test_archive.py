@@ -72,7 +72,7 @@ def test_restores_jobs_after_the_claim_is_deleted(archived: RunningDeployment):
         _replace_damaged_claim(archived, claim)
     else:
         archived.kubectl("delete", "pvc", claim, "--wait=false")
-        archived.kubectl("delete", "pod", POD)
+        archived.delete_pods(POD)
     archived.cluster.wait_ready(archived.namespace, POD)
     assert archived.get("pvc", claim)["metadata"]["uid"] != uid
     assert archived.kubectl(*REDIS_CLI, "get", "greeting") == "hello\n"

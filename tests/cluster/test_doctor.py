@@ -56,7 +56,7 @@ def running(
 def changed(running: RunningDeployment) -> Iterator[RunningDeployment]:
     """Give the same, to change: a new pod of it is there afterwards."""
     yield running
-    running.kubectl("delete", "pod", POD)
+    running.delete_pods(POD)
     running.apply()
     running.cluster.wait_ready(running.namespace, POD)
     redis(running, "flushall")
@@ -163,7 +163,7 @@ def test_reports_changed_password_without_showing_it(cluster, tmp_path):
         assert "sturdis apply" in finding["do"]
         assert deployment.sturdis("apply", "--yes").returncode == 0
         assert doctor(deployment).ids == set()
-        deployment.kubectl("delete", "pod", POD)
+        deployment.delete_pods(POD)
         cluster.wait_ready(deployment.namespace, POD)
         assert doctor(deployment).ids == set()
 

@@ -104,7 +104,7 @@ def test_partitioned_node_loses_jobs_of_local_clients(
         f"node added {meanwhile} meanwhile and lost {len(missing)}"
     )
     assert missing, "two servers acknowledged jobs"
-    deployed.kubectl("delete", "pod", POD)
+    deployed.delete_pods(POD)
     started = cluster.try_kubectl(
         "-n", namespace, "wait", f"pod/{POD}", "--for=condition=Ready", "--timeout=60s"
     )

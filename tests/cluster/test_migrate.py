@@ -296,7 +296,7 @@ def test_advice_to_empty_the_old_server_shows_pod(hand_written):
         "queue-headless will keep pointing to the old server" in warning
         for warning in report["warnings"]
     )
-    applying.kubectl("delete", "pod", "queue-0")
+    applying.delete_pods("queue-0")
     applying.cluster.wait_ready(applying.namespace, "queue-0")
     assert applying.redis("set", "written", "since") == "OK"
     stderr = hand_written.run("--abort", "--yes").stderr

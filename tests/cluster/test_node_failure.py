@@ -181,6 +181,6 @@ def rewrite(run: Callable[..., str], where: object) -> None:
 
 def restart_and_list_keys(deployed: RunningDeployment) -> set[str]:
     """Restart the server that clients reach, and give the keys that it has."""
-    deployed.kubectl("delete", "pod", POD)
+    deployed.delete_pods(POD)
     deployed.cluster.wait_ready(deployed.namespace, POD)
     return set(redis(deployed, "--scan").split())

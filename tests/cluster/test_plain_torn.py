@@ -22,7 +22,7 @@ def tear_and_go_on(applying):
     """Restart on a torn transaction, and write more; the torn one stays undone."""
     applying.redis("eval", TRANSACTION, "0")
     applying.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", TEAR)
-    applying.kubectl("delete", "pod", POD)
+    applying.delete_pods(POD)
     applying.cluster.wait_ready(applying.namespace, POD)
     applying.redis("eval", TRANSACTION, "0")
     applying.redis("set", "later", "1")

@@ -73,7 +73,7 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, report_metrics, p
         sets = f"for i in $(seq {KEYS}); do echo set key:$i value:$i; done | redis-cli"
         redis.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", sets)
         redis.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", DAMAGE)
-        redis.deployed.kubectl("delete", "pod", NAME)
+        redis.deployed.delete_pods(NAME)
         wait_until(lambda: logged in get_server_log(redis), "the start is refused", seconds=90)
         wait_until(lambda: has_exited(redis), "the exit to appear in the pod's status")
         assert "sturdis repair" in doctor(redis.deployed).output

@@ -29,7 +29,7 @@ def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, report_metrics
 
     def lose_all_pods_and_the_masters_volume() -> None:
         redis.lose_volume(redis.master())
-        deployed.kubectl("delete", "pod", *PODS)
+        deployed.delete_pods(*PODS)
         deployed.cluster.wait_ready(deployed.namespace, *PODS)
 
     with run_sentinel_load(
@@ -88,7 +88,7 @@ def test_all_members_get_new_passwords_before_a_restart(deployed):
     assert "redis-passwords" in deployed.sturdis("apply", "--yes").stderr
     assert "Nothing to change" in deployed.sturdis("apply", "--yes").stderr
     for pods in (PODS[1:], PODS[:1]):
-        deployed.kubectl("delete", "pod", *pods)
+        deployed.delete_pods(*pods)
         deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
     where = ("statefulset/redis", "--for=jsonpath={.status.availableReplicas}=3")
     deployed.kubectl("wait", *where, "--timeout=300s")
@@ -109,7 +109,7 @@ def test_rolling_restart_and_truncated_master_lose_no_job(deployed, tmp_path, re
     def cut_the_masters_file_and_lose_all_pods() -> None:
         redis.wait_served()
         deployed.kubectl("exec", redis.master(), "-c", "redis", "--", "sh", "-ec", CUT)
-        deployed.kubectl("delete", "pod", *PODS, "--grace-period=1")
+        deployed.delete_pods(*PODS, "--grace-period=1")
         deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
 
     with run_sentinel_load(
@@ -140,7 +140,7 @@ def test_promotes_advised_pod_without_an_intact_majority(deployed, tmp_path, rep
     wiped, intact = (pod for pod in PODS if pod != master)
     deployed.kubectl("exec", master, "-c", "redis", "--", "sh", "-ec", DAMAGE)
     redis.lose_volume(wiped)
-    deployed.kubectl("delete", "pod", *PODS, "--grace-period=1")
+    deployed.delete_pods(*PODS, "--grace-period=1")
 
     def has_read_its_files(pod):
         in_pod = ("-n", deployed.namespace, "exec", pod, "-c", "redis", "--")

@@ -202,7 +202,7 @@ class Takeover:
         """Delete the old pod if that is due. Return whether another old one has taken its place."""
         if moment != self.case.replaced:
             return False
-        self.applying.kubectl("delete", "pod", POD)
+        self.applying.delete_pods(POD)
         if moment == "after the StatefulSet is deleted":
             return False
         self.applying.cluster.wait_ready(self.applying.namespace, POD)
