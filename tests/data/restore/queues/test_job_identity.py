@@ -238,10 +238,10 @@ def test_parent_does_not_get_the_result_of_a_job_that_ended_as_it_was_added(
     assert env.server.call("HVALS", "bull:q:child:processed") == (b'"own"',)
 
 
-def test_parent_from_a_file_is_stuck_if_two_jobs_can_be_its_child(env):
-    env.app(
-        CHILD_SCRIPT + "await reuse('child'); await flow('child', {timestamp: Date.now() - 500});"
-    )
+@pytest.mark.parametrize("clock_lag_ms", [500, HOUR_MS])
+def test_parent_from_a_file_is_stuck_if_two_jobs_can_be_its_child(env, clock_lag_ms):
+    options = f"{{timestamp: Date.now() - {clock_lag_ms}}}"
+    env.app(CHILD_SCRIPT + f"await reuse('child'); await flow('child', {options});")
     file = env.folder / "jobs.jsonl"
     run("queues", "export", env.url, "q", "--output", file)
     env.server.call("DEL", *env.server.call("KEYS", "bull:q:*"))

@@ -137,7 +137,7 @@ def _select_child(
         jobs = [
             job for job in jobs if rules.may_be_pending_child(parent, event_sort_key(job.event)[0])
         ]
-    if not jobs or _may_be_later_job(jobs, parent):
+    if not jobs or _is_ambiguous(jobs, parent):
         return None
     job = jobs[0]
     if not job.added or first_ms <= as_int(to_bytes(parent.fields["timestamp"])):
@@ -148,9 +148,6 @@ def _select_child(
     return job if event_sort_key(job.added)[0] <= latest_ms else None
 
 
-def _may_be_later_job(jobs: Sequence[JobChange], parent: JobLine) -> bool:
-    """Return whether the second job is the child if the application's clock is behind."""
-    if parent.waited_ms or not jobs[1:] or not jobs[1].added:
-        return False
-    latest_ms = rules.get_waiting_since_ms(parent) + rules.MAX_CLOCK_SKEW_MS
-    return event_sort_key(jobs[1].added)[0] <= latest_ms
+def _is_ambiguous(jobs: Sequence[JobChange], parent: JobLine) -> bool:
+    """Return whether the result depends on the application's clock, which may be behind."""
+    return not parent.waited_ms and len({(job.state, job.detail) for job in jobs}) > 1
