@@ -211,6 +211,30 @@ def test_bull_jobs_that_are_emptied_unobserved_are_a_possible_loss(
 
 
 @pytest.mark.tier("older-bullmq")
+def test_reset_of_the_statistics_does_not_make_bull_jobs_that_ran_a_loss(backup_env):
+    backup_env.server.call_all([("PING",)] * 5000)  # a server that has been in use
+    backup_env.app(build_add_script("mails", 15), "bull")
+    backup_env.export()
+    backup_env.app(build_finish_script("mails", 15), "bull")
+    backup_env.server.call("CONFIG", "RESETSTAT")
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == []
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_status_does_not_claim_that_bull_jobs_ran_in_a_gap(backup_env):
+    backup_env.app(build_add_script("mails", 15) + build_add_script("reports", 15), "bull")
+    with backup_env.backed_up():
+        pass
+    backup_env.app(build_finish_script("reports", 15) + DRAIN, "bull")
+    with backup_env.backed_up():
+        wait_until(lambda: backup_env.journaled.newest().missed, "an export has the gap")
+        notes = [note for note in backup_env.status()["notes"] if "gap in mails" in note]
+    assert "unknown whether jobs that left the queue then ran or were deleted" in notes[0]
+
+
+@pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("backup_env", [ExportsEnv, JournalEnv], indirect=True)
 def test_flush_before_a_restore_is_not_blamed_for_the_bull_jobs_that_then_run(backup_env):
     backup_env.app(build_add_script("mails", 15), "bull")

@@ -221,19 +221,24 @@ def read_counters(masters: Masters) -> ServerCounters:
     """Read the INFO counters that reveal a restart, a flush, an eviction or a clean."""
     stats = read_master_info(masters)  # the default sections include the run ID
     commands = read_master_info(masters, "commandstats")
-    evictions = flushes = removals = None
-    if all("evicted_keys" in fields for fields in stats):
-        evictions = sum(get_int_field(fields, "evicted_keys") for fields in stats)
+    flushes = removals = None
     if all(commands):
         flushes = sum(sum_command_stats(fields, "flushall", "flushdb") for fields in commands)
         removals = sum(sum_command_stats(fields, "lrem", "lset") for fields in commands)
     return ServerCounters(
         _extract_run_ids(stats),
         flushes,
-        evictions,
+        _sum_field(stats, "evicted_keys"),
         removals,
         replication_ids=extract_replication_ids(stats),
+        total_commands=_sum_field(stats, "total_commands_processed"),
     )
+
+
+def _sum_field(master_infos: Sequence[Mapping[str, str]], name: str) -> int | None:
+    if not all(name in fields for fields in master_infos):
+        return None
+    return sum(get_int_field(fields, name) for fields in master_infos)
 
 
 def extract_replication_ids(master_infos: Sequence[Mapping[str, str]]) -> tuple[str, ...]:

@@ -228,7 +228,12 @@ class MissedEvents(Struct, frozen=True):
             "unsaved": "new jobs were deleted before they were read",
         }.get(self.cause, "its events were deleted before they were read")
         gap = f"the change log has a gap in {self.queue.short_name} {when}: {why}"
-        return f"{gap}, so a restore may miss or repeat jobs from that time"
+        note = f"{gap}, so a restore may miss or repeat jobs from that time"
+        if self.cause == "unsubscribed":
+            return (
+                f"{note}. It is unknown whether jobs that left the queue then ran or were deleted"
+            )
+        return note
 
 
 class ServerCounters(Struct, frozen=True):
@@ -239,9 +244,12 @@ class ServerCounters(Struct, frozen=True):
     evictions: int | None = None
     removals: int | None = None
     replication_ids: tuple[str, ...] = ()
+    total_commands: int | None = None
 
     def removals_since(self, before: "ServerCounters") -> int | None:
         """Return the number of LREM and LSET calls since an earlier reading."""
+        if self._was_reset(before):
+            return None
         return self._compute_delta(before, before.removals, self.removals)
 
     def flushes_since(self, before: "ServerCounters") -> int | None:
@@ -258,6 +266,12 @@ class ServerCounters(Struct, frozen=True):
         if old is None or new is None:
             return None
         return new if before.run_ids != self.run_ids or new < old else new - old
+
+    def _was_reset(self, before: "ServerCounters") -> bool:
+        """Return whether CONFIG RESETSTAT is known to have run since an earlier reading."""
+        if before.total_commands is None or self.total_commands is None:
+            return False
+        return before.run_ids == self.run_ids and self.total_commands < before.total_commands
 
 
 class ExportRecord(Struct, frozen=True, kw_only=True):
@@ -289,6 +303,7 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     flushes: int | None = None
     evictions: int | None = None
     removals: int | None = None
+    total_commands: int | None = None
     """Server-wide totals (see `ServerCounters`), or None if not reported."""
     journal_ms: int = 0
     """The maximum delay before a new job is in the change log, or 0 if there is no log."""
@@ -342,6 +357,7 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
             self.evictions,
             self.removals,
             replication_ids=self.replication_ids,
+            total_commands=self.total_commands,
         )
 
     @property
