@@ -22,7 +22,7 @@ from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress
-from sturdis.data.archive import after_restores
+from sturdis.data.archive import after_restores, receipts
 from sturdis.data.archive.interface import OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stores.key_periods import ADD_KEY_HINT
@@ -36,6 +36,7 @@ from sturdis.data.restore.queues.outcomes import (
     OVERRIDABLE_OUTCOMES,
     QueueRestoreOutcome,
     QueueRestoreRequest,
+    RestoreDoubts,
     SearchResult,
 )
 from sturdis.data.restore.queues.run import LostJobSource, mark_restored
@@ -104,6 +105,8 @@ def recover(
     """
     options = request.options
     choices = restore_jobs.JobRestoreArgs(dry_run, yes, options.policy.new_ids, options.release)
+    if server and not dry_run:
+        request = replace(request, is_read_only=not receipts.can_save(open_store(request.store)))
     with signals.interrupt_on_signal(), temporary_folder("undo") as folder:
         path = folder / "lost.jsonl"
         with _suggest_other_databases(find_left_out):
@@ -173,7 +176,7 @@ def _add_receipt(
             "cannot record this restore in the backup",
             why=f"{error.what}: {error.why}",
             do="keep the backup process running. Otherwise, if the server loses these jobs again, "
-            "the next restore cannot tell that they may have run",
+            "the next restore cannot tell which of them it has restored before",
         )
 
     recording = partial(
@@ -324,19 +327,32 @@ def describe_outcomes(outcomes: Sequence[QueueRestoreOutcome]) -> Iterator[str]:
         )
 
 
+def _explain_doubt(outcome: QueueRestoreOutcome, doubts: RestoreDoubts) -> str:
+    """Return why some of a queue's jobs may have run."""
+    if outcome.queue not in doubts.queues:
+        return (
+            f"the queue's events {'were deleted with it' if outcome.was_deleted else 'have a gap'}"
+        )
+    if doubts.other_targets:
+        targets = units.format_list(sorted(doubts.other_targets), MAX_ITEMS_SHOWN)
+        return f"jobs of this loss were restored to {targets} before"
+    if doubts.may_lack_receipt:
+        return (
+            "the backup location is not writable, so an earlier restore would have left no record"
+        )
+    return "this loss was restored before"
+
+
 def _iter_caveats(recovery: SearchResult) -> Iterator[str]:
     """Yield caveats about unknown outcomes, queues to pause and unrestored deletions."""
     if recovery.unopened:
         yield f"Unknown: {recovery.unopened}"
     uncertain_outcomes = [outcome for outcome in recovery.outcomes if outcome.jobs["unknown"]]
     for outcome in uncertain_outcomes[:MAX_ITEMS_SHOWN]:
-        why = "were deleted with it" if outcome.was_deleted else "have a gap"
+        why = _explain_doubt(outcome, recovery.doubts)
         jobs = units.pluralize(outcome.jobs["unknown"], "job")
         ids = _format_job_ids([outcome], [outcome.examples.get("unknown", ())])
-        yield (
-            f"{jobs}{ids} in {outcome.queue.short_name} may have run already: "
-            f"the queue's events {why}."
-        )
+        yield f"{jobs}{ids} in {outcome.queue.short_name} may have run already: {why}."
     if hidden_count := len(uncertain_outcomes[MAX_ITEMS_SHOWN:]):
         yield (
             f"The same applies to {units.pluralize(hidden_count, 'more queue')}. "
@@ -344,9 +360,6 @@ def _iter_caveats(recovery: SearchResult) -> Iterator[str]:
         )
     if uncertain_outcomes:
         yield "Any of these jobs that did run will run again."
-    if recovery.other_targets:
-        targets = units.format_list(sorted(recovery.other_targets), MAX_ITEMS_SHOWN)
-        yield f"Jobs of this loss were restored to {targets} before. Any that ran there run again."
     if number := sum(outcome.deduplicated for outcome in recovery.outcomes):
         jobs = units.pluralize(number, "deduplicated job")
         yield f"It is unknown whether the application has since added and run {jobs} again."
@@ -431,7 +444,7 @@ def _recovery_to_dict(recovery: SearchResult) -> dict[str, object]:
     values["may_have_run"] = serialize_examples("unknown")
     values["removed_schedulers"] = serialize_ids(lambda outcome: outcome.removed_schedulers)
     values["unwritable"] = serialize_ids(lambda outcome: outcome.unwritable)
-    values["other_targets"] = sorted(recovery.other_targets)
+    values["other_targets"] = sorted(recovery.doubts.other_targets)
     values["unopened_until_ms"] = recovery.unopened and recovery.unopened.until_ms
     values["back_already"] = _count_already_restored(recovery)
     values["other_accidents"] = [

@@ -5,6 +5,7 @@ process has not seen them by then, only the receipt shows that the jobs may have
 """
 
 import re
+import secrets
 from collections.abc import Iterator
 
 from msgspec import Struct
@@ -13,7 +14,7 @@ from sturdis.data.archive import layout
 from sturdis.data.archive.losses import digest, get_original_id
 from sturdis.data.archive.restores import encode_record, read_record
 from sturdis.data.archive.stores.store import Store
-from sturdis.errors import suppress_codes
+from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 
@@ -66,6 +67,18 @@ def save(store: Store, receipt: RestoreReceipt) -> None:
     lost_ms = max(queue.lost_until_ms for queue in receipt.queues)
     name = f"{_PREFIX}{receipt.time_ms}-{lost_ms}-{receipt.token}{layout.RECORD_SUFFIX}"
     store.upload(name, encode_record(receipt))
+
+
+def can_save(store: Store) -> bool:
+    """Return whether the backup location accepts receipts, by writing a temporary object."""
+    name = f"{layout.RESTORES_PREFIX}probe-{secrets.token_hex(8)}"
+    try:
+        store.upload(name, (b"probe",))
+    except ArchiveError:
+        return False
+    with suppress_codes("archive.store"):  # a restore does not need permission to delete
+        store.remove(name)
+    return True
 
 
 def remove_oldest(store: Store) -> None:

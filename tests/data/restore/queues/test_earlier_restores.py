@@ -92,7 +92,7 @@ def test_flow_is_skipped_whole_and_a_scheduler_continues(backup_env):
     assert call("ZCARD", "bull:mails:repeat") == backup_env.unfinished("mails") == 1
 
 
-def test_restore_to_another_server_is_only_mentioned(backup_env):
+def test_restore_to_another_server_does_not_withhold_the_jobs(backup_env):
     backup_env.plant("mails", 5)
     lose_everything(backup_env)
     with start_server(backup_env.folder / "other") as other:
@@ -111,6 +111,16 @@ def test_server_is_recognized_under_another_address(backup_env):
     wipe(backup_env)
     backup_env.url = backup_env.url.replace(LOOPBACK, "localhost")
     assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5
+
+
+def test_queue_is_paused_if_the_server_has_restarted_and_has_another_address(backup_env):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    wipe(backup_env, "restart")
+    backup_env.url = backup_env.url.replace(LOOPBACK, "localhost")
+    assert len(backup_env.restore("--loss", "all")["may_have_run"]) == 5
+    assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
 
 
 def test_jobs_that_a_restore_left_out_are_not_withheld(backup_env):
@@ -151,6 +161,31 @@ def test_restore_works_if_its_receipt_cannot_be_stored(backup_env):
     result = sturdis("restore", backup_env.address, *args)
     assert "cannot record this restore in the backup" in result.stderr
     assert (result.returncode, count_waiting_jobs(backup_env)) == (0, 5)
+
+
+@pytest.mark.parametrize("how", ["flush", "restart"])
+def test_queue_is_paused_if_an_earlier_restore_could_leave_no_receipt(backup_env, how):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    (backup_env.folder / "store/restores").touch()  # a stand-in for read-only credentials
+    backup_env.restore_losses()
+    wipe(backup_env, how)
+    result = sturdis(
+        "restore", backup_env.address, "--into", backup_env.url, "--loss", "all", "--yes"
+    )
+    assert "location is not writable" in " ".join(result.stderr.split())
+    assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+def test_backup_without_a_gap_needs_no_receipt(backup_env):
+    backup_env.plant("mails", 5)
+    with backup_env.backed_up():
+        (backup_env.folder / "store/restores").touch()
+        backup_env.server.call("FLUSHALL")
+        backup_env.catch_up()
+        assert backup_env.restore("--all-queues")["may_have_run"] == []
+    assert backup_env.server.call("LLEN", "bull:mails:wait") == 5
 
 
 def test_restore_that_the_server_refuses_can_be_repeated(backup_env):

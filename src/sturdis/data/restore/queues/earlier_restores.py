@@ -4,6 +4,7 @@ import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -18,11 +19,14 @@ from sturdis.data.archive import receipts
 from sturdis.data.archive.losses import RestoreMarkers
 from sturdis.data.archive.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
+from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome, RestoreDoubts
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import address
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.replies import as_int
+
+EarlierRestore = Literal["none", "possible", "here"]
+"""Whether a job could run after a restore. `here` means that it was written to this server."""
 
 
 class EarlierRestores:
@@ -40,29 +44,41 @@ class EarlierRestores:
         self._target = target
         self._receipts: list[RestoreReceipt] = []
         self._by_queue: dict[Queue, list[tuple[RestoreReceipt, QueueReceipt]]] = {}
-        self.other_targets: set[str] = set()
-        """The other servers to which some of the jobs were restored."""
+        self._may_lack_receipt = False
+        self.doubts = RestoreDoubts()
 
-    def load(self, lost_ms: int) -> None:
-        """Read the receipts for the jobs that were lost at or after a time."""
+    def load(self, lost_ms: int, *, may_lack_receipt: bool) -> None:
+        """Read the receipts for the jobs that were lost at or after a time.
+
+        `may_lack_receipt` means that a restore could have left no trace in the backup at all.
+        """
         self._receipts = [*receipts.iter_since(self._store, lost_ms)]
         self._by_queue = {}
+        self._may_lack_receipt = may_lack_receipt
 
     def has_queue(self, queue: Queue) -> bool:
-        """Return whether `may_have_run` can be true for any job of a queue."""
-        return bool(self._list_receipts(queue))
+        """Return whether `find` can find a restore for any job of a queue."""
+        return self._may_lack_receipt or bool(self._list_receipts(queue))
 
-    def may_have_run(self, queue: Queue, job: JobLine, lost_ms: int) -> bool:
-        """Return whether a job was restored to this server after its loss, and could run then."""
+    def find(self, queue: Queue, job: JobLine, lost_ms: int) -> EarlierRestore:
+        """Return whether a job was restored after its loss, and could run then."""
         if not self.has_queue(queue) or not _could_have_started(job, clock.now_ms()):
-            return False
+            return "none"
         timestamp = as_int(to_bytes(job.fields["timestamp"]))
-        for receipt, part in self._list_receipts(queue):
-            if part.has_job(to_bytes(job.id), timestamp, lost_ms):
-                if self._is_same_server(receipt):
-                    return True
-                self.other_targets.add(receipt.target)
-        return False
+        matches = [
+            receipt
+            for receipt, part in self._list_receipts(queue)
+            if part.has_job(to_bytes(job.id), timestamp, lost_ms)
+        ]
+        if not (matches or self._may_lack_receipt):
+            return "none"
+        self.doubts.queues.add(queue)
+        if any(map(self._is_same_server, matches)):
+            return "here"
+        # After a restart, this server cannot be recognized under another address.
+        self.doubts.other_targets.update(receipt.target for receipt in matches)
+        self.doubts.may_lack_receipt = self._may_lack_receipt
+        return "possible"
 
     def _list_receipts(self, queue: Queue) -> Sequence[tuple[RestoreReceipt, QueueReceipt]]:
         if queue not in self._by_queue:

@@ -47,7 +47,7 @@ from sturdis.data.archive.exports.settled import SettledJobs, get_settled_jobs
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues import bull_reruns, events, pauses
-from sturdis.data.restore.queues.earlier_restores import EarlierRestores
+from sturdis.data.restore.queues.earlier_restores import EarlierRestore, EarlierRestores
 from sturdis.data.restore.queues.events import QueueEventLog
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
 from sturdis.errors import ArchiveError, OutputError
@@ -151,8 +151,6 @@ def export_lost_jobs(
         RefusedError: The user lacks permission to read the queues.
     """
     outcomes: dict[Queue, QueueRestoreOutcome] = {}
-    if earlier and parts:
-        earlier.load(min(part.base_ms for part in parts))
     with (
         temporary_folder("undo") as folder,
         Masters(link) as masters,
@@ -433,10 +431,10 @@ class _Comparison:
             return False
         return self._was_restored(name)
 
-    def _has_receipt(self, name: Queue, job: JobLine) -> bool:
+    def _find_earlier_restore(self, name: Queue, job: JobLine) -> EarlierRestore:
         """Return whether a job may have run after a restore that the backup has not seen."""
         queue = self._outcomes[name].queue
-        return bool(self._earlier and self._earlier.may_have_run(queue, job, self._part.base_ms))
+        return self._earlier.find(queue, job, self._part.base_ms) if self._earlier else "none"
 
     def _process_job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
         """Decide and record a job's outcome, and return its export line if it is restored."""
@@ -460,8 +458,9 @@ class _Comparison:
         ):
             # A later deletion removed the markers from the earlier restore.
             job_facts = rules.MissingJobFacts("restored_before")
-        elif self._has_receipt(name, job):
-            job_facts = replace(job_facts, may_have_run=True, was_restored=not self._options.again)
+        elif (restore := self._find_earlier_restore(name, job)) != "none":
+            was_restored = restore == "here" and not self._options.again
+            job_facts = replace(job_facts, may_have_run=True, was_restored=was_restored)
 
         fate = rules.classify_missing_job(job_facts, self._options.policy)
         outcome = self._outcomes[name]
@@ -485,7 +484,7 @@ class _Comparison:
 
     def _add_held_job(self, name: Queue, job: JobLine) -> None:
         outcome = self._outcomes[name]
-        if not self._options.again and self._has_receipt(name, job):
+        if not self._options.again and self._find_earlier_restore(name, job) == "here":
             outcome.record_job(job.id, "restored_before")
             return
         outcome.held_back += 1

@@ -96,13 +96,16 @@ class ExportsSource:
                     selection = chooser.choose_eviction(request.eviction)
                 else:
                     selection = chooser.choose(request.wanted, only=request.only)
+            if request.target and selection.parts:
+                lost_ms = min(part.base_ms for part in selection.parts)
+                earlier.load(lost_ms, may_lack_receipt=request.is_read_only)
             outcomes = exports.export_lost_jobs(
                 store,
                 selection.parts,
                 link,
                 path=path,
                 options=request.options,
-                earlier=earlier if request.target else None,
+                earlier=earlier,
             )
         policy = request.options.policy
         parts = [part for part in selection.parts if part.get_queues_to_restore(policy)]
@@ -117,7 +120,7 @@ class ExportsSource:
             exported_queues={state.name for part in selection.parts for state in part.queues},
             is_journaled=chooser.is_journaled,
             unopened=unopened,
-            other_targets=earlier.other_targets,
+            doubts=earlier.doubts,
         )
 
     def require_coverage(

@@ -132,6 +132,7 @@ class StreamSource:
                 eviction=request.eviction,
                 started_empty=request.started_empty,
                 target=request.target,
+                is_read_only=request.is_read_only,
                 again=request.options.again,
             )
             return stream.export_lost_jobs(

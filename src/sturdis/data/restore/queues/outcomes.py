@@ -82,6 +82,8 @@ class QueueRestoreRequest(Struct, frozen=True):
     """Whether the server is known to have restarted with no data."""
     target: str = ""
     """The server's name in the receipts of earlier restores, or empty to ignore them."""
+    is_read_only: bool = False
+    """Whether the backup location refuses receipts."""
 
 
 class QueueRestoreOutcome(Struct):
@@ -153,6 +155,16 @@ class UnrestoredDeletion(Struct, frozen=True):
         return cls(event.time_ms, str(event), event.position)
 
 
+class RestoreDoubts(Struct):
+    """Why an earlier restore may have let some of the lost jobs run."""
+
+    queues: set[Queue] = field(default_factory=set)
+    other_targets: set[str] = field(default_factory=set)
+    """The other addresses to which some of the jobs were restored."""
+    may_lack_receipt: bool = False
+    """Whether a restore could have left no trace, because the backup cannot be written."""
+
+
 class SearchResult(Struct, frozen=True, kw_only=True):
     """Summary of a lost job search and the export file it produced."""
 
@@ -176,8 +188,7 @@ class SearchResult(Struct, frozen=True, kw_only=True):
     is_journaled: bool = False
     unopened: UndecryptableRange | None = None
     """The part of the backup that was not searched because its encryption key is missing."""
-    other_targets: Collection[str] = ()
-    """The other servers to which some of these jobs were restored before."""
+    doubts: RestoreDoubts = field(default_factory=RestoreDoubts)
 
     @property
     def deletion_times(self) -> list[int]:

@@ -49,7 +49,12 @@ from sturdis.data.restore.queues import locks, pauses, requeued
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
 from sturdis.data.restore.queues.earlier_restores import EarlierRestores
 from sturdis.data.restore.queues.lost_jobs import LostJobs, build_job_line
-from sturdis.data.restore.queues.outcomes import RestoreScope, SearchResult, UnrestoredDeletion
+from sturdis.data.restore.queues.outcomes import (
+    RestoreDoubts,
+    RestoreScope,
+    SearchResult,
+    UnrestoredDeletion,
+)
 from sturdis.data.restore.queues.replay import StreamReplay, TempServerFactory, list_all_queues
 from sturdis.data.restore.queues.results import ChildResults
 from sturdis.model.bullmq.queues import Queue, queue_from_base
@@ -77,6 +82,7 @@ class UndoRequest:
     started_empty: bool = False
     """Whether the server is known to have restarted with no data."""
     target: str = ""
+    is_read_only: bool = False
     again: bool = False
     """See `QueueRestoreRequest` and `QueueRestoreOptions`."""
 
@@ -144,7 +150,7 @@ class LostJobSearch:
         self._selected_events: list[DeletionEvent] = []
         self._skipped_events: list[DeletionEvent] = []
         self._spans_before_restarts: list[_ChainSpan] = []
-        self._other_targets: Collection[str] = ()
+        self._doubts = RestoreDoubts()
 
     def find_losses(
         self,
@@ -183,28 +189,29 @@ class LostJobSearch:
         if target:
             for queue, history in self.replay.histories.items():
                 requeued.exclude_requeued_jobs(target, queue, history)
-            self._flag_restored_jobs(target)
+            self._flag_restored_jobs(target, is_behind=live is not None)
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
 
-    def _flag_restored_jobs(self, target: RedisConnection) -> None:
+    def _flag_restored_jobs(self, target: RedisConnection, *, is_behind: bool) -> None:
         """Flag the jobs that an earlier restore wrote without the backup recording it."""
         histories = self.replay.histories
         times = [loss.time_ms for history in histories.values() for loss in history.losses]
         if not (times and self._request.target):
             return
         earlier = EarlierRestores(self._store, target, self._request.target)
-        earlier.load(min(times))
+        is_unobserved = is_behind or any(gap.since_ms > min(times) for gap in self.gaps)
+        earlier.load(min(times), may_lack_receipt=self._request.is_read_only and is_unobserved)
         for queue, history in histories.items():
             for loss in history.losses if earlier.has_queue(queue) else ():
                 if loss.fate in ("back", "later"):
                     continue
                 line = build_job_line(loss.job, self.replay.load)
-                if earlier.may_have_run(queue, line, loss.time_ms):
-                    loss.may_have_run = True
-                    loss.was_restored = not self._request.again
+                restore = earlier.find(queue, line, loss.time_ms)
+                loss.may_have_run |= restore != "none"
+                loss.was_restored = restore == "here" and not self._request.again
                 if (held := extract_deferred_job(line, loss.time_ms)) and not self._request.again:
-                    loss.was_held_job_restored = earlier.may_have_run(queue, held, loss.time_ms)
-        self._other_targets = earlier.other_targets
+                    loss.was_held_job_restored = earlier.find(queue, held, loss.time_ms) == "here"
+        self._doubts = earlier.doubts
 
     def write(
         self,
@@ -288,7 +295,7 @@ class LostJobSearch:
             end_ms=segments.read_end_position(self._store, self._spans[-1].chain).time_ms,
             events=self._selected_events,
             gaps=self.gaps,
-            other_targets=self._other_targets,
+            doubts=self._doubts,
         )
 
     def _detect_gap_loss(self, before: Chain, after: Chain | RedisConnection) -> bool:
