@@ -181,16 +181,17 @@ class Archive(RoundTripEnv):
 class Stream(Archive):
     @contextmanager
     def backed_up(self):
-        with archiving(self.port, self.store, known=True) as archiver:
-            archiver.next(InSync)
+        with archiving(self.port, self.store, known=True) as self.archiver:
+            self.archiver.next(InSync)
             yield
 
     def catch_up(self):
         wait_until_stored(self.servers[0])
 
     def notice(self):
-        if self.trial.accident not in ("restart", "rollback"):
-            self.catch_up()
+        if self.trial.accident in ("restart", "rollback"):
+            self.archiver.next(InSync)  # only then does the backup show that no job ran in the gap
+        self.catch_up()
 
 
 class Journal(Archive):
