@@ -44,12 +44,12 @@ class BackupEnv:
         self.server.call("SAVE")
         return shutil.move(self.folder / "live/dump.rdb", self.folder / f"{clock.now_ms()}.rdb")
 
-    def restart(self, saved=None):
+    def restart(self, saved=None, *settings):
         """Restart the server, either empty or from the `saved` snapshot."""
         self.server.kill()
         if saved:
             shutil.copy(saved, self.folder / "live/dump.rdb")
-        started = start_server(self.folder / "live", *SETTINGS, port=self.server.port)
+        started = start_server(self.folder / "live", *SETTINGS, *settings, port=self.server.port)
         self.server = self._stack.enter_context(started)
         (self.folder / "live/dump.rdb").unlink(missing_ok=True)
         self.server.call("DEBUG", "CHANGE-REPL-ID")  # as after a start from the append-only file

@@ -13,7 +13,7 @@ from msgspec import Struct
 from sturdis.data.archive import layout
 from sturdis.data.archive.losses import digest, get_original_id
 from sturdis.data.archive.restores import encode_record, read_record
-from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stores.store import PROBE_NAME, Store
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
@@ -71,7 +71,7 @@ def save(store: Store, receipt: RestoreReceipt) -> None:
 
 def can_save(store: Store) -> bool:
     """Return whether the backup location accepts receipts, by writing a temporary object."""
-    name = f"{layout.RESTORES_PREFIX}probe-{secrets.token_hex(8)}"
+    name = f"{layout.RESTORES_PREFIX}{PROBE_NAME}-{secrets.token_hex(8)}"
     try:
         store.upload(name, (b"probe",))
     except ArchiveError:
@@ -88,8 +88,8 @@ def remove_oldest(store: Store) -> None:
             store.remove(name)
 
 
-def iter_since(store: Store, lost_ms: int) -> Iterator[RestoreReceipt]:
-    """Yield the readable receipts for jobs that were lost at or after a time.
+def iter_since(store: Store, lost_ms: int) -> Iterator[RestoreReceipt | None]:
+    """Yield the receipts for jobs that were lost at or after a time, or None if unreadable.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -97,6 +97,5 @@ def iter_since(store: Store, lost_ms: int) -> Iterator[RestoreReceipt]:
     """
     for name, _size in store.objects(_PREFIX):
         match = _NAME_PATTERN.fullmatch(name)
-        is_needed = match and int(match[1]) >= lost_ms
-        if is_needed and (receipt := read_record(store, name, RestoreReceipt)):
-            yield receipt
+        if match and int(match[1]) >= lost_ms:
+            yield read_record(store, name, RestoreReceipt)

@@ -173,7 +173,18 @@ def test_queue_is_paused_if_an_earlier_restore_could_leave_no_receipt(backup_env
     result = sturdis(
         "restore", backup_env.address, "--into", backup_env.url, "--loss", "all", "--yes"
     )
-    assert "location is not writable" in " ".join(result.stderr.split())
+    assert "cannot be written to the backup" in " ".join(result.stderr.split())
+    assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
+
+
+def test_queue_is_paused_if_a_receipt_is_unreadable(backup_env):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    wipe(backup_env)
+    (receipt,) = backup_env.folder.glob("store/restores/receipt-*")
+    receipt.write_bytes(receipt.read_bytes()[:20])
+    assert len(backup_env.restore("--loss", "all")["may_have_run"]) == 5
     assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
 
 

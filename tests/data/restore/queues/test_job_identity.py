@@ -251,6 +251,20 @@ def test_parent_from_a_file_is_stuck_if_two_jobs_can_be_its_child(env, clock_lag
     assert env.server.call("HVALS", "bull:q:child:processed") == ()
 
 
+def test_parent_from_a_file_does_not_get_the_result_of_a_later_job(env):
+    options = "{timestamp: Date.now() + 3000}"
+    env.app(CHILD_SCRIPT + f"await reuse('first'); await flow('child', {options});")
+    file = env.folder / "jobs.jsonl"
+    run("queues", "export", env.url, "q", "--output", file)
+    added_ms = int(env.server.call("HGET", "bull:q:child", "timestamp"))
+    env.server.call("DEL", *env.server.call("KEYS", "bull:q:*"))
+    env.app(CHILD_SCRIPT + "await finish('own');")
+    wait_until(lambda: clock.now_ms() > added_ms, "only the later job ends after the timestamp")
+    env.app(CHILD_SCRIPT + "await reuse('child');")
+    run("queues", "restore", env.url, file, "--yes")
+    assert env.server.call("HVALS", "bull:q:child:processed") in ((), (b'"own"',))
+
+
 @in_both_modes
 def test_deferred_job_keeps_its_delay_and_priority(env):
     env.app(

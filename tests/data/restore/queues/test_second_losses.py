@@ -223,6 +223,18 @@ def test_reset_of_the_statistics_does_not_make_bull_jobs_that_ran_a_loss(backup_
 
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_reset_of_the_statistics_does_not_hide_an_observed_drain(backup_env):
+    backup_env.server.call_all([("PING",)] * 20_000)
+    backup_env.app(build_add_script("mails", 30), "bull")
+    with backup_env.backed_up():
+        backup_env.server.call("CONFIG", "RESETSTAT")
+        backup_env.app(DRAIN, "bull")
+        wait_until(lambda: backup_env.journaled.newest().losses, "an export has the drain")
+    assert backup_env.losses() == [({"mails": 30}, False)]
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
 def test_status_does_not_claim_that_bull_jobs_ran_in_a_gap(backup_env):
     backup_env.app(build_add_script("mails", 15) + build_add_script("reports", 15), "bull")
     with backup_env.backed_up():

@@ -53,16 +53,62 @@ def test_queue_keeps_running_if_its_events_show_which_jobs_ran(backup_env):
 
 
 @pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
-@pytest.mark.parametrize("cause", ["restart", "flush after a disconnect"])
-def test_running_backup_rules_out_runs_only_if_the_server_stopped(backup_env, cause):
+@pytest.mark.parametrize("cause", ["restart", "flush", "restart and flush"])
+def test_running_backup_rules_out_runs_only_if_the_gap_is_a_restart(backup_env, cause):
     backup_env.plant("mails", 3)
     with backup_env.backed_up():
-        if cause == "restart":
-            backup_env.restart()
-        else:
+        if cause == "flush":
             disconnect = ("CLIENT", "KILL", "TYPE", "replica")
             backup_env.server.call_all([disconnect, ("FLUSHALL",), ("DEBUG", "CHANGE-REPL-ID")])
+        elif cause == "restart":
+            backup_env.restart()
+        else:
+            # The backup process cannot take a snapshot before the delay is removed.
+            backup_env.restart(backup_env.save(), "--repl-diskless-sync-delay", "600")
+            no_delay = ("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+            backup_env.server.call_all([("FLUSHALL",), no_delay])
         backup_env.archiver.next(InSync)
     report = backup_env.restore("--all-queues")
     assert backup_env.unfinished("mails") == 3
     assert len(report["may_have_run"]) == (0 if cause == "restart" else 3)
+
+
+def test_job_that_was_held_back_may_have_run_in_a_gap(backup_env):
+    backup_env.app(
+        "const options = { deduplication: { id: 'sync', keepLastIfActive: true } };"
+        "await add('mails', options);"
+        "await new library.Worker('mails', null, { connection }).getNextJob('token');"
+        "await add('mails', options);"
+    )
+    with backup_env.backed_up():
+        pass
+    backup_env.restart()
+    assert len(backup_env.restore("--all-queues")["may_have_run"]) == 1
+    assert backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+def test_restored_jobs_that_are_orphaned_again_in_a_gap_may_have_run(backup_env):
+    backup_env.app(build_add_script("mails", 15))
+    with backup_env.backed_up():
+        backup_env.server.call("DEL", "bull:mails:wait")
+        with_orphans = backup_env.save()
+        backup_env.catch_up()
+        backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", 3))
+    backup_env.restart(with_orphans)
+    with backup_env.backed_up():
+        assert len(backup_env.restore("--loss", "all")["may_have_run"]) == 15
+    assert backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")
+
+
+def test_queue_is_not_paused_again_by_a_restore_that_adds_no_job_to_it(backup_env):
+    backup_env.app(build_add_script("mails", 3) + build_add_script("reports", 3))
+    with backup_env.backed_up():
+        pass
+    backup_env.restart()
+    backup_env.restore("--queue", "mails")
+    backup_env.app(build_finish_script("mails", 2))
+    assert len(backup_env.restore("--all-queues")["may_have_run"]) == 3
+    assert backup_env.unfinished("mails") == 1
+    assert not backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")

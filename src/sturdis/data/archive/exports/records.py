@@ -248,8 +248,6 @@ class ServerCounters(Struct, frozen=True):
 
     def removals_since(self, before: "ServerCounters") -> int | None:
         """Return the number of LREM and LSET calls since an earlier reading."""
-        if self._was_reset(before):
-            return None
         return self._compute_delta(before, before.removals, self.removals)
 
     def flushes_since(self, before: "ServerCounters") -> int | None:
@@ -267,7 +265,7 @@ class ServerCounters(Struct, frozen=True):
             return None
         return new if before.run_ids != self.run_ids or new < old else new - old
 
-    def _was_reset(self, before: "ServerCounters") -> bool:
+    def was_reset_since(self, before: "ServerCounters") -> bool:
         """Return whether CONFIG RESETSTAT is known to have run since an earlier reading."""
         if before.total_commands is None or self.total_commands is None:
             return False

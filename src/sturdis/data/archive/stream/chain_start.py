@@ -20,12 +20,16 @@ class ChainStartRecord(SnapshotRecord, frozen=True):
     from_disk: bool | UnsetType = UNSET
     """Whether the server wrote this snapshot to its own disk."""
     observed_stop: bool | UnsetType = UNSET
-    """Whether the previous chain followed its server until it stopped, so no job ran in between."""
+    """Whether the backup process saw the previous server stop, and this one was never flushed."""
 
     def get_inherited_offset(self, position: str) -> int | None:
         """Return the offset of `inherited`, if it is in the same history as `position`."""
         history, _colon, offset = (self.inherited or "").partition(":")
         return int(offset) if history and position.startswith(history) else None
+
+    def has_all_writes(self, position: str, offset: int) -> bool:
+        """Return whether the server loaded its AOF, or the writes up to a position at `offset`."""
+        return self.from_aof is True or (self.get_inherited_offset(position) or -1) >= offset
 
 
 def has_kept_running(info: Mapping[str, str], now: StreamPosition, end: StreamPosition) -> bool:

@@ -52,9 +52,10 @@ class EarlierRestores:
 
         `may_lack_receipt` means that a restore could have left no trace in the backup at all.
         """
-        self._receipts = [*receipts.iter_since(self._store, lost_ms)]
+        stored = [*receipts.iter_since(self._store, lost_ms)]
+        self._receipts = [*filter(None, stored)]
         self._by_queue = {}
-        self._may_lack_receipt = may_lack_receipt
+        self._may_lack_receipt = may_lack_receipt or None in stored
 
     def has_queue(self, queue: Queue) -> bool:
         """Return whether `find` can find a restore for any job of a queue."""
@@ -190,18 +191,19 @@ class _ReceiptWriter:
     ) -> frozenset[str] | None:
         """Return the jobs that were written, or None if the server has lost their markers."""
         queue = outcome.queue
-        jobs = frozenset(_iter_marked_jobs(link, outcome))
+        marked = (job for file in outcome.files for job in iter_marked_jobs(link, queue, file))
+        jobs = frozenset(receipts.digest_job(*job) for job in marked)
         has_token = history.read_restore_stage(link, queue, self._token) is not None
         if has_token:
             history.record_restore_stage(link, queue, self._token, "ended")
         return jobs if has_token or queue not in self._queues_with_token else None
 
 
-def _iter_marked_jobs(link: RedisConnection, outcome: QueueRestoreOutcome) -> Iterator[str]:
-    for file in outcome.files:
-        with keyspace.using_database(link, outcome.queue.db):
-            fields = history.read_restore_markers(link, outcome.queue, file)
-        yield from (receipts.digest_job(*job) for job in RestoreMarkers().read(fields.items()))
+def iter_marked_jobs(link: RedisConnection, queue: Queue, file: str) -> Iterator[tuple[bytes, int]]:
+    """Return the ID and timestamp of each job that the server has restored from a file."""
+    with keyspace.using_database(link, queue.db):
+        fields = history.read_restore_markers(link, queue, file)
+    return RestoreMarkers().read(fields.items())
 
 
 def _could_have_started(job: JobLine, now_ms: int) -> bool:

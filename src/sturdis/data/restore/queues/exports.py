@@ -469,7 +469,7 @@ class _Comparison:
             outcome.added_again.append((job.id, job.fields["timestamp"], job.file))
         now_ms = self._events[name].evidence.now_ms
         if fate == "interrupted" and (held_job := rules.extract_deferred_job(job, now_ms)):
-            self._add_held_job(name, held_job)
+            self._add_held_job(name, held_job, may_have_run=job_facts.may_have_run)
         if fate in rules.RESTORABLE_DECISIONS:
             job = rules.prepare_for_restore(job, fate, now_ms)
             outcome.files.add(job.file)
@@ -482,12 +482,12 @@ class _Comparison:
             job = self._keep_order(name, job, saved.place, fate)
         return job if fate in rules.RESTORABLE_DECISIONS else None
 
-    def _add_held_job(self, name: Queue, job: JobLine) -> None:
+    def _add_held_job(self, name: Queue, job: JobLine, *, may_have_run: bool) -> None:
         outcome = self._outcomes[name]
         if not self._options.again and self._find_earlier_restore(name, job) == "here":
             outcome.record_job(job.id, "restored_before")
             return
-        outcome.held_back += 1
+        outcome.record_held_job(job.id, may_have_run=may_have_run)
         outcome.record_loss_time(self._part.base_ms)
         self._held_back.append(job)
 

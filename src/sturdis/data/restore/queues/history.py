@@ -248,14 +248,16 @@ class QueueReplayState:
             self.load_export(lines())
         return fate == "lost" and bool(missing_jobs or missing_schedulers or missing_settings)
 
-    def record_unqueued_jobs(self, jobs: Iterable[TrackedJob], time_ms: int) -> bool:
+    def record_unqueued_jobs(
+        self, jobs: Iterable[TrackedJob], time_ms: int, may_have_run: Collection[bytes]
+    ) -> bool:
         """After `resume`, record the jobs that are now orphaned. Return True if there are any."""
         orphans = [
             job
             for job in jobs
             if _is_same_job(job, self.jobs.get(job.id)) and not self.jobs[job.id].state
         ]
-        self._record_orphans(orphans, "lost", time_ms)
+        self._record_orphans(orphans, "lost", time_ms, may_have_run)
         return bool(orphans)
 
     def has_job(self, line: QueueRecord) -> bool:
@@ -436,10 +438,15 @@ class QueueReplayState:
             self._flag_lost_children(deleted_keys)
 
     def _record_orphans(
-        self, orphans: Iterable[TrackedJob], fate: LossStatus, time_ms: int
+        self,
+        orphans: Iterable[TrackedJob],
+        fate: LossStatus,
+        time_ms: int,
+        may_have_run: Collection[bytes] = (),
     ) -> None:
         for job in orphans:
             loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=True)
+            loss.may_have_run = job.id in may_have_run
             self._record_loss(job, loss)
             self.jobs[job.id] = TrackedJob(
                 job.id,

@@ -156,7 +156,7 @@ class LostJobs:
             if held_job and loss.was_held_job_restored:
                 self.outcome.record_job(held_job.id, "restored_before")
             elif held_job:
-                self.outcome.held_back += 1
+                self.outcome.record_held_job(held_job.id, may_have_run=loss.may_have_run)
                 yield held_job
         for name, scheduler in self._schedulers.items():
             values = {

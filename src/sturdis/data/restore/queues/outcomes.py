@@ -134,6 +134,12 @@ class QueueRestoreOutcome(Struct):
         period = self.lost_period or range(time_ms, time_ms + 1)
         self.lost_period = range(min(period.start, time_ms), max(period.stop, time_ms + 1))
 
+    def record_held_job(self, job: str, *, may_have_run: bool) -> None:
+        """Record that a job which `keepLastIfActive` held back is restored."""
+        self.held_back += 1
+        if may_have_run:
+            self.record_job(job, "unknown")
+
     def record_job(self, job: str, fate: RestoreDecision) -> None:
         """Record the outcome for a job."""
         self.jobs[fate] += 1
@@ -162,7 +168,7 @@ class RestoreDoubts(Struct):
     other_targets: set[str] = field(default_factory=set)
     """The other addresses to which some of the jobs were restored."""
     may_lack_receipt: bool = False
-    """Whether a restore could have left no trace, because the backup cannot be written."""
+    """Whether a receipt is unreadable, or the backup location could not have stored one."""
 
 
 class SearchResult(Struct, frozen=True, kw_only=True):

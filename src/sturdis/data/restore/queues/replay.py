@@ -250,7 +250,8 @@ class StreamReplay:
             for queue, comparison in comparisons.items() if is_unobserved else ():
                 with keyspace.using_database(link, queue.db or 0):
                     has_events = events.has_events(link, queue, comparison.progress.last_event)
-                comparison.could_run_unseen = not has_events
+                # A rollback to before a restore keeps the last event, since a restore adds none.
+                comparison.could_run_unseen = not has_events or bool(comparison.orphans)
 
         possibly_affected = {
             queue: comparison
@@ -336,7 +337,9 @@ class StreamReplay:
         has_lost = history.resume(
             lines, period_ms.start, done, went_back=went_back, untraced=untraced
         )
-        has_lost |= history.record_unqueued_jobs(unqueued, period_ms.start)
+        has_lost |= history.record_unqueued_jobs(
+            unqueued, period_ms.start, untraced.runnable_in_gap
+        )
         unwritable = self._unwritable.get(comparison.export_after, set())
         return history.track_unexportable(unwritable, is_loss=went_back) or has_lost
 

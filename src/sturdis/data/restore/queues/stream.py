@@ -47,7 +47,7 @@ from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.data.restore.queue_fetching import QueueFetcher
 from sturdis.data.restore.queues import locks, pauses, requeued
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
-from sturdis.data.restore.queues.earlier_restores import EarlierRestores
+from sturdis.data.restore.queues.earlier_restores import EarlierRestores, iter_marked_jobs
 from sturdis.data.restore.queues.lost_jobs import LostJobs, build_job_line
 from sturdis.data.restore.queues.outcomes import (
     RestoreDoubts,
@@ -58,6 +58,7 @@ from sturdis.data.restore.queues.outcomes import (
 from sturdis.data.restore.queues.replay import StreamReplay, TempServerFactory, list_all_queues
 from sturdis.data.restore.queues.results import ChildResults
 from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.replies import as_int
 
 _QUEUE_KEY_PATTERN = re.compile(rb":(?:id|meta|wait)\r\n")
 
@@ -190,6 +191,7 @@ class LostJobSearch:
             for queue, history in self.replay.histories.items():
                 requeued.exclude_requeued_jobs(target, queue, history)
             self._flag_restored_jobs(target, is_behind=live is not None)
+            self._clear_doubts_of_marked_jobs(target)
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
 
     def _flag_restored_jobs(self, target: RedisConnection, *, is_behind: bool) -> None:
@@ -212,6 +214,15 @@ class LostJobSearch:
                 if (held := extract_deferred_job(line, loss.time_ms)) and not self._request.again:
                     loss.was_held_job_restored = earlier.find(queue, held, loss.time_ms) == "here"
         self._doubts = earlier.doubts
+
+    def _clear_doubts_of_marked_jobs(self, target: RedisConnection) -> None:
+        """A job with a restore marker is not written again, so it is no reason to pause."""
+        file = _make_file_id(self._selected_events)
+        for queue, history in self.replay.histories.items():
+            if doubtful := [loss for loss in history.losses if loss.may_have_run]:
+                marked = {*iter_marked_jobs(target, queue, file)}
+                for loss in doubtful:
+                    loss.may_have_run = (loss.job.id, as_int(loss.job.timestamp)) not in marked
 
     def write(
         self,
@@ -313,7 +324,6 @@ class LostJobSearch:
         if isinstance(after, Chain):
             record = read_start_record(self._store, after)
             inherited = record.get_inherited_offset(restart.position)
-            is_unobserved = record.observed_stop is not True
             start = AtOffset(after.snapshots[0].offset, record.history)
             until_ms = after.snapshots[0].time_ms
             for loss in self._confirmed_restart_losses:
@@ -321,6 +331,10 @@ class LostJobSearch:
                     affected.update(lost.queue for lost in loss.queues if not lost.has_only_orphans)
                     orphans |= {lost.queue: lost.orphans for lost in loss.queues if lost.orphans}
                     went_back_whole |= bool(loss.came_back)
+            # A server that came back with all its jobs could run them before they were deleted.
+            has_all_writes = record.has_all_writes(restart.position, restart.offset)
+            came_back_whole = has_all_writes and not (record.from_aof and went_back_whole)
+            is_unobserved = came_back_whole or not record.observed_stop
         else:
             start = after
             until_ms = clock.now_ms()

@@ -55,6 +55,8 @@ class ServerEvidence(NamedTuple):
     """Single-job list removals not explained by finished jobs, or None if INFO lacks the data."""
     loss_times: Collection[int] = ()
     """When obliterates of other queues deleted unfinished jobs."""
+    has_reset_statistics: bool = False
+    """Whether `removals` only counts since a CONFIG RESETSTAT."""
 
 
 @dataclass
@@ -444,7 +446,7 @@ def _classify_causes(
         kinds["unplaced"] = "drain"
         kinds["unseen"] = "drain"
         unseen.lost = due_in_gap
-    # The server's statistics can be reset, so this is only a possible loss.
+    # A reset of the server's statistics can go unnoticed, so this is only a possible loss.
     elif entry.is_bull and not table.restart and _were_emptied(entry, due_in_gap, server):
         unseen.lost = due_in_gap
 
@@ -462,7 +464,9 @@ def _classify_causes(
 def _were_emptied(entry: QueueEntry, due_in_gap: int, server: ServerEvidence) -> bool:
     """Return whether too few jobs ran on the server to explain those that vanished in a gap."""
     was_deleted = any(gap.is_data_loss for gap in entry.gaps)
-    return not was_deleted and verdicts.outnumber_removals(due_in_gap, server.removals)
+    if was_deleted or server.has_reset_statistics:
+        return False
+    return verdicts.outnumber_removals(due_in_gap, server.removals)
 
 
 def _has_job_before_reset(table: JobTable, entry: QueueEntry) -> bool:

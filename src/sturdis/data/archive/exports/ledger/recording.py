@@ -405,7 +405,13 @@ def _collect_server_evidence(
         for entry in entries:
             now = later.queues.get(entry.name)
             progress = now.progress if now else None
-            by_queue[entry.name] = ServerEvidence(later.end_ms, reset, progress, unexplained)
+            by_queue[entry.name] = ServerEvidence(
+                later.end_ms,
+                reset,
+                progress,
+                unexplained,
+                has_reset_statistics=after.was_reset_since(before),
+            )
     return by_queue
 
 

@@ -167,7 +167,9 @@ def _find_emptied_jobs(
     if unannounced and not _has_all_messages(table, name, end):
         now_ms = clock.now_ms()
         due = unannounced.intersection(job.id for job in jobs if job.due_ms <= now_ms)
-        removals = live.read_counters(server.masters).removals_since(table.base.counters)
+        counters = live.read_counters(server.masters)
+        before = table.base.counters
+        removals = None if counters.was_reset_since(before) else counters.removals_since(before)
         if verdicts.outnumber_removals(sum(job.id in due for job in missing), removals):
             table.record_gap(table.get_entry(name), "unsubscribed", now_ms)
         else:

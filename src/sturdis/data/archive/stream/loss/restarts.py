@@ -40,7 +40,7 @@ class RestartGap:
         increments = record.increments if isinstance(record.increments, int) else None
         inherited = record.get_inherited_offset(self.loss.position)
         self._mark_loaded_jobs(comparisons, before, inherited)
-        has_all_writes = record.from_aof is True or (inherited or -1) >= self.loss.offset
+        has_all_writes = record.has_all_writes(self.loss.position, self.loss.offset)
         is_rollback_certain = any(
             comparison.was_rolled_back and comparison.survivors
             for comparison in comparisons.values()

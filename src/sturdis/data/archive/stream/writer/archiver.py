@@ -180,7 +180,7 @@ class Archiver(ArchiverState):
         reconnect.
         """
         logger.debug("retrying replication after %s", error)
-        if error.code == "archive.store":  # then no attempt was made to reach the server
+        if error.code == "archive.store":  # the server may have come back in the meantime
             self.lost_run_id = ""
         if error.code == "archive.no_room":
             self._report_low_memory(error)

@@ -120,7 +120,7 @@ class ArchiverState:
         self.stored: ResumePosition | None = None
         """The current end of the backup, or None while not replicating."""
         self.lost_run_id = ""
-        """The server that was followed until it went away, unless it may have worked since."""
+        """The server that closed the replication link, unless it is known to have outlived that."""
         self.has_buffered_writes = Event()
         self.wants_snapshot = Event()
         """Event that requests a full resync to start a new chain."""

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from threading import Event
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
@@ -131,6 +131,7 @@ class ReplicationHandshake:
         ends = [chain.last for chain in chains if chain.snapshots]
         if ends and has_kept_running(server.info, start, ends[-1]):
             loaded_keys = None
+        increments, flushes = self._read_statistics(server) if existing_chains else (None, None)
         inherited_offset = replies.get_int_field(server.info, "second_repl_offset") - 1
         inherited = layout.format_position(server.info.get("master_replid2", ""), inherited_offset)
         record = ChainStartRecord(
@@ -146,11 +147,11 @@ class ReplicationHandshake:
             address=successor.address,
             clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
             from_aof=rollbacks.has_replayed_aof(server.info) or UNSET,
-            increments=self._count_increments(server) if existing_chains else UNSET,
+            increments=UNSET if increments is None else increments,
             loaded_keys=UNSET if loaded_keys is None else loaded_keys,
             inherited=inherited if inherited_offset >= 0 else UNSET,
             from_disk=server.has_saved_snapshot or UNSET,
-            observed_stop=bool(archiver.lost_run_id) or UNSET,
+            observed_stop=bool(archiver.lost_run_id and not flushes) or UNSET,
         )
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)
@@ -182,16 +183,17 @@ class ReplicationHandshake:
         archiver.snapshot_failure = ""
         return upload
 
-    def _count_increments(self, server: ReplicationConnection) -> int | UnsetType:
-        """Read the value for `SnapshotRecord.increments` from the server.
+    def _read_statistics(self, server: ReplicationConnection) -> tuple[int | None, int | None]:
+        """Return the server's numbers of increments and of flushes, or None if unknown.
 
-        Call this after the snapshot, or the result is not an upper bound.
+        Call this after the snapshot, or the results are not upper bounds.
         """
         with suppress(SturdisError), client.RedisConnection(self._archiver.address) as conn:
             info = client.info(conn)
             calls = client.info(conn, "commandstats")
-            if isinstance(info, dict) and isinstance(calls, dict):
-                increments = rollbacks.count_increments(info, calls)
-                if increments is not None and info.get("run_id") == server.info.get("run_id"):
-                    return increments
-        return UNSET
+            if not (isinstance(info, dict) and isinstance(calls, dict)):
+                return None, None
+            if info.get("run_id") == server.info.get("run_id"):
+                flushes = replies.sum_command_stats(calls, "flushall", "flushdb")
+                return rollbacks.count_increments(info, calls), flushes
+        return None, None

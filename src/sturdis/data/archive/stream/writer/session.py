@@ -187,7 +187,7 @@ class ReplicationSession(ReplicationHandshake):
             raise connection_errors.unresponsive_error(archiver.address, str(error)) from error
         finally:
             is_current = self._get_lag_seconds(time.monotonic()) < archiver.every + STALLED_SECONDS
-            archiver.lost_run_id = run_id if is_current else ""
+            archiver.lost_run_id = run_id if is_current and not self.went_silent else ""
             # The last upload can take any time, unless we are stopping. In that case, the link
             # tells the next backup process to wait for this one.
             if not self._stop.is_set():
