@@ -141,6 +141,17 @@ def test_shutdown_does_not_wait_for_a_snapshot_upload(server, store):
 
 
 @pytest.mark.slow
+def test_outlives_a_shutdown_before_its_first_snapshot(tmp_path, server, store):
+    server.call("CONFIG", "SET", "repl-diskless-sync-delay", 600)
+    with archiving(server, store) as archiver:
+        wait_until(lambda: list_archivers(server), "the backup waits for its snapshot")
+        server.call("SET", "key", 1)  # now the server would wait for the backup
+        shut_down(server)
+        with start_server(tmp_path / "restarted", *SETTINGS, port=server.port):
+            assert archiver.next(InSync).anew
+
+
+@pytest.mark.slow
 def test_disconnects_instead_of_filling_the_output_buffer(server, store):
     server.call("CONFIG", "SET", "client-output-buffer-limit", "replica 0 0 0")
     with archiving(server, store) as archiver:

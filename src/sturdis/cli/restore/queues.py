@@ -337,7 +337,7 @@ def _explain_doubt(outcome: QueueRestoreOutcome, doubts: RestoreDoubts) -> str:
         targets = units.format_list(sorted(doubts.other_targets), MAX_ITEMS_SHOWN)
         return f"jobs of this loss were restored to {targets} before"
     if doubts.may_lack_receipt:
-        return "records of earlier restores cannot be written to the backup, or cannot be read"
+        return "an earlier restore of this loss may have left no record in the backup"
     return "this loss was restored before"
 
 

@@ -35,6 +35,7 @@ from sturdis.errors import (
     TargetError,
     UsageError,
 )
+from sturdis.text import units
 
 if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
@@ -109,7 +110,9 @@ class QueueRestoreSession:
             # The search for deletions that raise no alert is slow, and stops at any damaged file.
             ids = (name for name in typed if name != by_loss.ALL_LOSSES)
             known_losses = [*status.losses, *filter(None, [status.suspected])]
-            if not all(any(loss.has_id(name) for loss in known_losses) for name in ids):
+            has_all_ids = all(any(loss.has_id(name) for loss in known_losses) for name in ids)
+            needs_count = by_loss.ALL_LOSSES in typed and status.suspected is not None
+            if needs_count or not has_all_ids:
                 status = self._backup.status(server, advice, "restore")
         self._results.problems = [str(fault) for fault in status.faults]
         losses = unreadable.select_losses(status, typed)
@@ -124,7 +127,8 @@ class QueueRestoreSession:
             self._results.outdated.append(correction)
         damage = by_loss.find_unreadable_backup_error(status)
         is_by_id = by_loss.ALL_LOSSES not in opts.loss
-        self._results.is_incomplete = damage is not None and not is_by_id
+        lacks_jobs = bool(status.suspected and status.suspected.jobs)
+        self._results.is_incomplete = (damage is not None or lacks_jobs) and not is_by_id
         if not (losses or restarts):
             return self._finish(error=damage, text=self._format_no_losses(status))
         # A suggested command omits an address that covers all databases even if REDIS_URL ends
@@ -296,8 +300,12 @@ class QueueRestoreSession:
     def _format_no_losses(self, status: BackupStatus) -> str:
         listing = LossListView(status, self._opts.to_rerun_args())
         uncertain = [*status.losses, *filter(None, [status.suspected])]
+        headline = "No losses to restore"
+        if status.suspected and status.suspected.jobs:
+            jobs = units.pluralize(status.suspected.jobs, "backed-up job")
+            headline = f"Nothing was restored, although the server lacks {jobs}"
         return screen.join_sections(
-            screen.format_headline("No losses to restore"),
+            screen.format_headline(headline),
             listing.format_uncertain_losses(uncertain),
             listing.format_warnings(),
         )

@@ -5,7 +5,8 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
-from sturdis.data.archive import receipts
+from sturdis.access.local import clock
+from sturdis.data.archive import receipts, rollbacks
 from tests.support.backup_sites import (
     ExportsEnv,
     JournalEnv,
@@ -173,7 +174,20 @@ def test_queue_is_paused_if_an_earlier_restore_could_leave_no_receipt(backup_env
     result = sturdis(
         "restore", backup_env.address, "--into", backup_env.url, "--loss", "all", "--yes"
     )
-    assert "cannot be written to the backup" in " ".join(result.stderr.split())
+    assert "may have left no record" in " ".join(result.stderr.split())
+    assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
+
+
+def test_queue_is_paused_if_a_restart_can_have_erased_a_restore_without_a_receipt(backup_env):
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    distinct_start_ms = clock.now_ms() + 2 * rollbacks.UPTIME_ERROR_MS
+    backup_env.restore_losses()
+    (receipt,) = backup_env.folder.glob("store/restores/receipt-*")
+    receipt.unlink()  # a stand-in for a restore by 0.6.0, or by a user with read-only access
+    wait_until(lambda: clock.now_ms() > distinct_start_ms, "the uptime will show the restart")
+    wipe(backup_env, "restart")
+    assert len(backup_env.restore("--loss", "all")["may_have_run"]) == 5
     assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
 
 

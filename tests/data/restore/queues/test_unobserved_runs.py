@@ -1,11 +1,18 @@
 """A restore pauses a queue whose jobs could run while the backup process was stopped."""
 
+import signal
+import subprocess
+import time
 from contextlib import ExitStack
 
 import pytest
 
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.stream.writer import link_guard
+from sturdis.errors import OK, UNDETERMINED
 from tests.support.backup_sites import ExportsEnv, StreamEnv, build_add_script, build_finish_script
+from tests.support.running import STURDIS, sturdis
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -71,6 +78,37 @@ def test_running_backup_rules_out_runs_only_if_the_gap_is_a_restart(backup_env, 
     report = backup_env.restore("--all-queues")
     assert backup_env.unfinished("mails") == 3
     assert len(report["may_have_run"]) == (0 if cause == "restart" else 3)
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+def test_backup_that_was_behind_does_not_rule_out_runs_before_a_restart(backup_env):
+    backup_env.plant("mails", 3)
+    with ExitStack() as stack:
+        command = ("archive", "run", backup_env.url, backup_env.address, "--no-snapshots")
+        backup = stack.enter_context(subprocess.Popen([*STURDIS, *command]))
+        stack.callback(backup.kill)
+        backup_env.catch_up()
+        backup.send_signal(signal.SIGSTOP)
+        outdated_at = time.monotonic() + link_guard.MAX_SAMPLE_AGE_SECONDS
+        wait_until(lambda: time.monotonic() > outdated_at, "its last poll is outdated")
+        backup_env.restart()
+        backup.send_signal(signal.SIGCONT)
+        wait_until(backup_env.losses, "the backup has recorded the loss")
+        backup_env.catch_up()
+        assert len(backup_env.restore("--loss", "all")["may_have_run"]) == 3
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+@pytest.mark.parametrize("keeps_jobs", [False, True])
+def test_restore_of_all_losses_fails_if_an_unrecorded_restart_lost_jobs(backup_env, keeps_jobs):
+    backup_env.plant("mails", 3)
+    with backup_env.backed_up():
+        pass
+    backup_env.restart(backup_env.save() if keeps_jobs else None)
+    args = ("--into", backup_env.url, "--loss", "all", "--yes")
+    result = sturdis("restore", backup_env.address, *args)
+    assert result.returncode == (OK if keeps_jobs else UNDETERMINED)
+    assert ("the server lacks 3 backed-up jobs" in result.stdout) != keeps_jobs
 
 
 def test_job_that_was_held_back_may_have_run_in_a_gap(backup_env):

@@ -231,7 +231,8 @@ class MissedEvents(Struct, frozen=True):
         note = f"{gap}, so a restore may miss or repeat jobs from that time"
         if self.cause == "unsubscribed":
             return (
-                f"{note}. It is unknown whether jobs that left the queue then ran or were deleted"
+                f"{note}. It is unknown whether jobs that left the queue then ran or were deleted. "
+                "If they were deleted, pass the queue to `sturdis restore --queue`"
             )
         return note
 

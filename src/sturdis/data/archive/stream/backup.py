@@ -111,11 +111,13 @@ class StreamBackup:
                 if status.chain and status.chain.server and status.behind is None:
                     suspected = _detect_unrecorded_restart(status.chain, conn)
                     is_unattended = any(fault.code == "no_archiver" for fault in status.faults)
-                    if is_unattended and suspected is None and use != "routine":
-                        try:
+                    try:
+                        if is_unattended and suspected is None and use != "routine":
                             unrecorded_losses += self._compare_jobs(status.chain, conn, advice)
-                        except unrecorded.ComparisonError as error:
-                            notes.append(f"{NOT_COMPARED_MESSAGE}: {error}")
+                        elif suspected and use == "restore":
+                            suspected = replace(suspected, jobs=self._count_missing_jobs(conn))
+                    except unrecorded.ComparisonError as error:
+                        notes.append(f"{NOT_COMPARED_MESSAGE}: {error}")
                 if use == "restore":
                     deleted = self._find_quiet_losses(status, server, conn)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
@@ -158,6 +160,12 @@ class StreamBackup:
         return FlushCoverage(
             covered=covered, quiet_ms=max(times, default=0), is_current=use != "routine"
         )
+
+    def _count_missing_jobs(self, conn: RedisConnection) -> int | None:
+        """Return how many backed-up jobs the server is known to lack, or None if there are none."""
+        chain = segments.load_chains(self.store)[-1]
+        missing = unrecorded.find_lost_queues(self.store, chain, conn)
+        return sum(lost.jobs for _cause, lost in missing) or None
 
     def _compare_jobs(
         self, chain: ArchivedChain, conn: RedisConnection, advice: BackupCommandBuilder

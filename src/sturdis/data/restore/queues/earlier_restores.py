@@ -1,7 +1,7 @@
 """Keeps a restore from repeating an earlier one that neither the server nor the backup shows."""
 
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Literal
@@ -15,7 +15,7 @@ from sturdis.access.local import clock
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import receipts
+from sturdis.data.archive import receipts, rollbacks
 from sturdis.data.archive.losses import RestoreMarkers
 from sturdis.data.archive.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
@@ -36,9 +36,13 @@ class EarlierRestores:
         store: The backup location.
         link: The server that is being restored to.
         target: That server's name, as returned by `get_target_name`.
+        is_read_only: Whether the backup location refuses receipts.
     """
 
-    def __init__(self, store: Store, link: RedisConnection, target: str) -> None:
+    def __init__(
+        self, store: Store, link: RedisConnection, target: str, *, is_read_only: bool
+    ) -> None:
+        self._is_read_only = is_read_only
         self._store = store
         self._link = link
         self._target = target
@@ -47,15 +51,20 @@ class EarlierRestores:
         self._may_lack_receipt = False
         self.doubts = RestoreDoubts()
 
-    def load(self, lost_ms: int, *, may_lack_receipt: bool) -> None:
+    def load(self, lost_ms: int, noticed_ms: int, *, is_observed: bool = False) -> None:
         """Read the receipts for the jobs that were lost at or after a time.
 
-        `may_lack_receipt` means that a restore could have left no trace in the backup at all.
+        Args:
+            lost_ms: When the first of the jobs was lost.
+            noticed_ms: When it could first have been restored.
+            is_observed: Whether the backup has every write since, and so any restore.
         """
         stored = [*receipts.iter_since(self._store, lost_ms)]
         self._receipts = [*filter(None, stored)]
         self._by_queue = {}
-        self._may_lack_receipt = may_lack_receipt or None in stored
+        # Version 0.6.0 writes no receipts, and neither does a user with read-only access.
+        may_be_erased = self._is_read_only or self._has_restarted_since(noticed_ms)
+        self._may_lack_receipt = None in stored or (may_be_erased and not is_observed)
 
     def has_queue(self, queue: Queue) -> bool:
         """Return whether `find` can find a restore for any job of a queue."""
@@ -99,12 +108,16 @@ class EarlierRestores:
         return stage == "ended" or (stage == "begun" and part.jobs is None)
 
     def _is_same_server(self, receipt: RestoreReceipt) -> bool:
-        has_same_process = bool(receipt.run_id) and receipt.run_id == self._run_id
+        has_same_process = bool(receipt.run_id) and receipt.run_id == self._info.get("run_id")
         return receipt.target == self._target or has_same_process
 
+    def _has_restarted_since(self, time_ms: int) -> bool:
+        started_ms = rollbacks.find_start_ms(self._info, clock.now_ms())
+        return started_ms is not None and started_ms - rollbacks.UPTIME_ERROR_MS > time_ms
+
     @cached_property
-    def _run_id(self) -> str:
-        return _read_run_id(self._link)
+    def _info(self) -> Mapping[str, str]:
+        return _read_server_info(self._link)
 
 
 def get_target_name(server: ConnectedServer) -> str:
@@ -168,7 +181,7 @@ class _ReceiptWriter:
             token=self._token,
             time_ms=clock.now_ms(),
             target=target,
-            run_id=_read_run_id(link),
+            run_id=_read_server_info(link).get("run_id", ""),
             queues=tuple(parts),
         )
         receipts.save(self._store, receipt)
@@ -218,6 +231,6 @@ def _resolve_database(link: RedisConnection, queue: Queue) -> Queue:
     return Queue(queue.prefix, queue.name, db or None)
 
 
-def _read_run_id(link: RedisConnection) -> str:
+def _read_server_info(link: RedisConnection) -> Mapping[str, str]:
     info = client.info(link, "server")
-    return info.get("run_id", "") if isinstance(info, dict) else ""
+    return info if isinstance(info, dict) else {}

@@ -81,7 +81,7 @@ class ExportsSource:
             encryption.find_undecryptable_range(store, storage.list_objects(store).times),
             request.wanted,
         )
-        earlier = EarlierRestores(store, link, request.target)
+        earlier = EarlierRestores(store, link, request.target, is_read_only=request.is_read_only)
         with temporary_folder("accidents") as folder:
             temp_store = FolderStore(str(folder))
             chooser = choice.ExportDeletionFinder(
@@ -98,7 +98,9 @@ class ExportsSource:
                     selection = chooser.choose(request.wanted, only=request.only)
             if request.target and selection.parts:
                 lost_ms = min(part.base_ms for part in selection.parts)
-                earlier.load(lost_ms, may_lack_receipt=request.is_read_only)
+                deletions = filter(None, (part.record.accident for part in selection.parts))
+                times = (deletion.noticed_ms for deletion in deletions)
+                earlier.load(lost_ms, noticed_ms=min(times, default=clock.now_ms()))
             outcomes = exports.export_lost_jobs(
                 store,
                 selection.parts,

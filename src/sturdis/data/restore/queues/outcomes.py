@@ -168,7 +168,7 @@ class RestoreDoubts(Struct):
     other_targets: set[str] = field(default_factory=set)
     """The other addresses to which some of the jobs were restored."""
     may_lack_receipt: bool = False
-    """Whether a receipt is unreadable, or the backup location could not have stored one."""
+    """Whether there may have been a restore that left no readable receipt."""
 
 
 class SearchResult(Struct, frozen=True, kw_only=True):

@@ -200,9 +200,14 @@ class LostJobSearch:
         times = [loss.time_ms for history in histories.values() for loss in history.losses]
         if not (times and self._request.target):
             return
-        earlier = EarlierRestores(self._store, target, self._request.target)
-        is_unobserved = is_behind or any(gap.since_ms > min(times) for gap in self.gaps)
-        earlier.load(min(times), may_lack_receipt=self._request.is_read_only and is_unobserved)
+        request = self._request
+        lost_ms = min(times)
+        noticed_ms = next((gap.until_ms for gap in self.gaps if gap.since_ms == lost_ms), lost_ms)
+        has_later_gap = is_behind or any(gap.since_ms > lost_ms for gap in self.gaps)
+        earlier = EarlierRestores(
+            self._store, target, request.target, is_read_only=request.is_read_only
+        )
+        earlier.load(lost_ms, noticed_ms, is_observed=not has_later_gap)
         for queue, history in histories.items():
             for loss in history.losses if earlier.has_queue(queue) else ():
                 if loss.fate in ("back", "later"):

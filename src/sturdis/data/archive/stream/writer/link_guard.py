@@ -19,6 +19,9 @@ ROUTINE_POLL_SECONDS = 2.0
 URGENT_POLL_SECONDS = 0.25
 """The interval while the server may be waiting for us."""
 
+MAX_SAMPLE_AGE_SECONDS = 2 * ROUTINE_POLL_SECONDS + 1
+"""How long a poll can show that the backup keeps up with the server."""
+
 SHUTDOWN_REASON = "the server is shutting down"
 
 
@@ -48,6 +51,10 @@ class LinkGuard:
         self._tracks_lag = tracks_lag
         self._offsets: deque[tuple[int, float]] = deque()
         """The server's offsets that have not been read yet, and when each was sampled."""
+        self._recent_offsets: deque[tuple[int, float]] = deque(
+            [(get_int_field(link.info, "master_repl_offset"), time.monotonic())],
+            maxlen=round(MAX_SAMPLE_AGE_SECONDS / URGENT_POLL_SECONDS),
+        )
         self._read_at = -math.inf
         self._is_ack_requested = False
         self.info: Mapping[str, str] = link.info
@@ -79,6 +86,12 @@ class LinkGuard:
             self._offsets.popleft()
         return math.inf
 
+    def has_kept_up(self, read_offset: int) -> bool:
+        """Return whether a recent poll showed no writes beyond an offset."""
+        oldest = time.monotonic() - MAX_SAMPLE_AGE_SECONDS
+        samples = self._recent_offsets.copy()
+        return any(offset <= read_offset and sampled_at > oldest for offset, sampled_at in samples)
+
     def _poll_until(self, stop: Event) -> None:
         polled_at = -math.inf
         while not stop.wait(URGENT_POLL_SECONDS):
@@ -92,8 +105,11 @@ class LinkGuard:
             self._is_ack_requested = False
             info = self._read_info()
             self.is_blind = not info
-            if self._tracks_lag and info:
-                self._offsets.append((get_int_field(info, "master_repl_offset"), now))
+            if info:
+                sample = get_int_field(info, "master_repl_offset"), now
+                self._recent_offsets.append(sample)
+                if self._tracks_lag:
+                    self._offsets.append(sample)
             self.info = info or self.info
             if is_shutting_down(info):
                 self._link.disconnect(SHUTDOWN_REASON)

@@ -145,6 +145,7 @@ class ReplicationSession(ReplicationHandshake):
                 archiver.lease.wait_for_conflict(self._stop)
             archiver.lease.raise_if_lost()
             if link_guard.is_shutting_down(server.info):
+                self.has_begun = True  # a restart is no reason to give up at startup
                 raise connection_errors.connection_lost_error(
                     archiver.address, link_guard.SHUTDOWN_REASON
                 )
@@ -159,7 +160,10 @@ class ReplicationSession(ReplicationHandshake):
             )
             self._guard = LinkGuard(server, self._keys.read_info, tracks_lag=is_bounded)
             with closing(self._keys), self._guard.running():
-                self._replicate(server)
+                try:
+                    self._replicate(server)
+                finally:
+                    self.has_begun |= link_guard.is_shutting_down(self._guard.info)
 
     def _replicate(self, server: ReplicationConnection) -> None:
         archiver = self._archiver
@@ -186,14 +190,20 @@ class ReplicationSession(ReplicationHandshake):
         except StreamError as error:
             raise connection_errors.unresponsive_error(archiver.address, str(error)) from error
         finally:
-            is_current = self._get_lag_seconds(time.monotonic()) < archiver.every + STALLED_SECONDS
-            archiver.lost_run_id = run_id if is_current and not self.went_silent else ""
+            archiver.lost_run_id = run_id if self._has_followed_to_end(pending) else ""
             # The last upload can take any time, unless we are stopping. In that case, the link
             # tells the next backup process to wait for this one.
             if not self._stop.is_set():
                 server.disconnect("the backup stopped reading")
             if not archiver.lease.is_lost:
                 self._flush(pending)
+
+    def _has_followed_to_end(self, pending: ReplicationBuffer) -> bool:
+        """Return whether the backup was keeping up with the server when the link closed."""
+        has_read_all = self._guard.has_kept_up(pending.start + len(pending))
+        lag_seconds = self._get_lag_seconds(time.monotonic())
+        is_uploading = lag_seconds < self._archiver.every + STALLED_SECONDS
+        return has_read_all and is_uploading and not self.went_silent
 
     def _get_master_run_id(self, server: ReplicationConnection) -> str:
         source = self._archiver.source
