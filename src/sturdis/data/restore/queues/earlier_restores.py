@@ -3,7 +3,6 @@
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from typing import Literal
 
 from msgspec.structs import replace
@@ -42,37 +41,41 @@ class EarlierRestores:
     def __init__(
         self, store: Store, link: RedisConnection, target: str, *, is_read_only: bool
     ) -> None:
-        self._is_read_only = is_read_only
         self._store = store
         self._link = link
         self._target = target
+        self._is_read_only = is_read_only
+        info = _read_server_info(link)
+        self._run_id = info.get("run_id", "")
+        self._started_ms = rollbacks.find_start_ms(info, clock.now_ms()) or 0
         self._receipts: list[RestoreReceipt] = []
         self._by_queue: dict[Queue, list[tuple[RestoreReceipt, QueueReceipt]]] = {}
-        self._may_lack_receipt = False
+        self._has_unreadable_receipt = False
         self.doubts = RestoreDoubts()
 
-    def load(self, lost_ms: int, noticed_ms: int, *, is_observed: bool = False) -> None:
-        """Read the receipts for the jobs that were lost at or after a time.
-
-        Args:
-            lost_ms: When the first of the jobs was lost.
-            noticed_ms: When it could first have been restored.
-            is_observed: Whether the backup has every write since, and so any restore.
-        """
+    def load(self, lost_ms: int) -> None:
+        """Read the receipts for the jobs that were lost at or after a time."""
         stored = [*receipts.iter_since(self._store, lost_ms)]
         self._receipts = [*filter(None, stored)]
         self._by_queue = {}
-        # Version 0.6.0 writes no receipts, and neither does a user with read-only access.
-        may_be_erased = self._is_read_only or self._has_restarted_since(noticed_ms)
-        self._may_lack_receipt = None in stored or (may_be_erased and not is_observed)
+        self._has_unreadable_receipt = None in stored
+
+    def may_lack_receipt(self, noticed_ms: int) -> bool:
+        """Return whether a restore since a time may have left no trace, if the backup missed it."""
+        # Version 0.6.0 writes no receipts, and a restart erases the markers.
+        has_restarted = self._started_ms - rollbacks.UPTIME_ERROR_MS > noticed_ms
+        return has_restarted or self._is_read_only or self._has_unreadable_receipt
 
     def has_queue(self, queue: Queue) -> bool:
-        """Return whether `find` can find a restore for any job of a queue."""
-        return self._may_lack_receipt or bool(self._list_receipts(queue))
+        """Return whether there is a receipt that can apply to a queue."""
+        return bool(self._list_receipts(queue))
 
-    def find(self, queue: Queue, job: JobLine, lost_ms: int) -> EarlierRestore:
+    def find(
+        self, queue: Queue, job: JobLine, lost_ms: int, *, may_lack_receipt: bool
+    ) -> EarlierRestore:
         """Return whether a job was restored after its loss, and could run then."""
-        if not self.has_queue(queue) or not _could_have_started(job, clock.now_ms()):
+        is_in_doubt = may_lack_receipt or self.has_queue(queue)
+        if not (is_in_doubt and _could_have_started(job, clock.now_ms())):
             return "none"
         timestamp = as_int(to_bytes(job.fields["timestamp"]))
         matches = [
@@ -80,14 +83,14 @@ class EarlierRestores:
             for receipt, part in self._list_receipts(queue)
             if part.has_job(to_bytes(job.id), timestamp, lost_ms)
         ]
-        if not (matches or self._may_lack_receipt):
+        if not (matches or may_lack_receipt):
             return "none"
         self.doubts.queues.add(queue)
         if any(map(self._is_same_server, matches)):
             return "here"
         # After a restart, this server cannot be recognized under another address.
         self.doubts.other_targets.update(receipt.target for receipt in matches)
-        self.doubts.may_lack_receipt = self._may_lack_receipt
+        self.doubts.may_lack_receipt |= may_lack_receipt
         return "possible"
 
     def _list_receipts(self, queue: Queue) -> Sequence[tuple[RestoreReceipt, QueueReceipt]]:
@@ -108,16 +111,8 @@ class EarlierRestores:
         return stage == "ended" or (stage == "begun" and part.jobs is None)
 
     def _is_same_server(self, receipt: RestoreReceipt) -> bool:
-        has_same_process = bool(receipt.run_id) and receipt.run_id == self._info.get("run_id")
+        has_same_process = bool(receipt.run_id) and receipt.run_id == self._run_id
         return receipt.target == self._target or has_same_process
-
-    def _has_restarted_since(self, time_ms: int) -> bool:
-        started_ms = rollbacks.find_start_ms(self._info, clock.now_ms())
-        return started_ms is not None and started_ms - rollbacks.UPTIME_ERROR_MS > time_ms
-
-    @cached_property
-    def _info(self) -> Mapping[str, str]:
-        return _read_server_info(self._link)
 
 
 def get_target_name(server: ConnectedServer) -> str:

@@ -151,6 +151,8 @@ def export_lost_jobs(
         RefusedError: The user lacks permission to read the queues.
     """
     outcomes: dict[Queue, QueueRestoreOutcome] = {}
+    if earlier and parts:
+        earlier.load(min(part.base_ms for part in parts))
     with (
         temporary_folder("undo") as folder,
         Masters(link) as masters,
@@ -433,8 +435,16 @@ class _Comparison:
 
     def _find_earlier_restore(self, name: Queue, job: JobLine) -> EarlierRestore:
         """Return whether a job may have run after a restore that the backup has not seen."""
-        queue = self._outcomes[name].queue
-        return self._earlier.find(queue, job, self._part.base_ms) if self._earlier else "none"
+        if self._earlier is None:
+            return "none"
+        deletion = self._part.record.accident
+        noticed_ms = deletion.noticed_ms if deletion else self._events[name].evidence.now_ms
+        return self._earlier.find(
+            self._outcomes[name].queue,
+            job,
+            self._part.base_ms,
+            may_lack_receipt=self._earlier.may_lack_receipt(noticed_ms),
+        )
 
     def _process_job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
         """Decide and record a job's outcome, and return its export line if it is restored."""

@@ -96,18 +96,13 @@ class ExportsSource:
                     selection = chooser.choose_eviction(request.eviction)
                 else:
                     selection = chooser.choose(request.wanted, only=request.only)
-            if request.target and selection.parts:
-                lost_ms = min(part.base_ms for part in selection.parts)
-                deletions = filter(None, (part.record.accident for part in selection.parts))
-                times = (deletion.noticed_ms for deletion in deletions)
-                earlier.load(lost_ms, noticed_ms=min(times, default=clock.now_ms()))
             outcomes = exports.export_lost_jobs(
                 store,
                 selection.parts,
                 link,
                 path=path,
                 options=request.options,
-                earlier=earlier,
+                earlier=earlier if request.target else None,
             )
         policy = request.options.policy
         parts = [part for part in selection.parts if part.get_queues_to_restore(policy)]

@@ -26,7 +26,7 @@ from sturdis.access.bullmq.export_format import (
     to_text,
 )
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper, JobKey
-from sturdis.access.bullmq.rules import RestorePolicy, extract_deferred_job
+from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.client import RedisConnection
@@ -45,10 +45,12 @@ from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.data.restore.queue_fetching import QueueFetcher
-from sturdis.data.restore.queues import locks, pauses, requeued
+from sturdis.data.restore.queues import locks, pauses, requeued, stream_doubts
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
-from sturdis.data.restore.queues.earlier_restores import EarlierRestores, iter_marked_jobs
-from sturdis.data.restore.queues.lost_jobs import LostJobs, build_job_line
+from sturdis.data.restore.queues.earlier_restores import (
+    EarlierRestores,
+)
+from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import (
     RestoreDoubts,
     RestoreScope,
@@ -58,7 +60,6 @@ from sturdis.data.restore.queues.outcomes import (
 from sturdis.data.restore.queues.replay import StreamReplay, TempServerFactory, list_all_queues
 from sturdis.data.restore.queues.results import ChildResults
 from sturdis.model.bullmq.queues import Queue, queue_from_base
-from sturdis.model.replies import as_int
 
 _QUEUE_KEY_PATTERN = re.compile(rb":(?:id|meta|wait)\r\n")
 
@@ -190,44 +191,25 @@ class LostJobSearch:
         if target:
             for queue, history in self.replay.histories.items():
                 requeued.exclude_requeued_jobs(target, queue, history)
+        if target and self._request.target:
             self._flag_restored_jobs(target, is_behind=live is not None)
-            self._clear_doubts_of_marked_jobs(target)
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
 
     def _flag_restored_jobs(self, target: RedisConnection, *, is_behind: bool) -> None:
-        """Flag the jobs that an earlier restore wrote without the backup recording it."""
-        histories = self.replay.histories
-        times = [loss.time_ms for history in histories.values() for loss in history.losses]
-        if not (times and self._request.target):
-            return
         request = self._request
-        lost_ms = min(times)
-        noticed_ms = next((gap.until_ms for gap in self.gaps if gap.since_ms == lost_ms), lost_ms)
-        has_later_gap = is_behind or any(gap.since_ms > lost_ms for gap in self.gaps)
         earlier = EarlierRestores(
             self._store, target, request.target, is_read_only=request.is_read_only
         )
-        earlier.load(lost_ms, noticed_ms, is_observed=not has_later_gap)
-        for queue, history in histories.items():
-            for loss in history.losses if earlier.has_queue(queue) else ():
-                if loss.fate in ("back", "later"):
-                    continue
-                line = build_job_line(loss.job, self.replay.load)
-                restore = earlier.find(queue, line, loss.time_ms)
-                loss.may_have_run |= restore != "none"
-                loss.was_restored = restore == "here" and not self._request.again
-                if (held := extract_deferred_job(line, loss.time_ms)) and not self._request.again:
-                    loss.was_held_job_restored = earlier.find(queue, held, loss.time_ms) == "here"
+        if is_behind:
+            unobserved_ms = clock.now_ms()
+        else:
+            chains = [span.chain for span in self._spans]
+            unobserved_ms = stream_doubts.find_last_unobserved_ms(self._store, chains)
+        stream_doubts.flag_restored_jobs(
+            self.replay, earlier, self.gaps, unobserved_ms=unobserved_ms, again=request.again
+        )
+        stream_doubts.clear_marked_jobs(self.replay, target, _make_file_id(self._selected_events))
         self._doubts = earlier.doubts
-
-    def _clear_doubts_of_marked_jobs(self, target: RedisConnection) -> None:
-        """A job with a restore marker is not written again, so it is no reason to pause."""
-        file = _make_file_id(self._selected_events)
-        for queue, history in self.replay.histories.items():
-            if doubtful := [loss for loss in history.losses if loss.may_have_run]:
-                marked = {*iter_marked_jobs(target, queue, file)}
-                for loss in doubtful:
-                    loss.may_have_run = (loss.job.id, as_int(loss.job.timestamp)) not in marked
 
     def write(
         self,

@@ -1,0 +1,86 @@
+"""Flags the lost jobs in a replayed stream that an earlier restore may have let run."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import pairwise
+
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.rules import extract_deferred_job
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.archive import segments
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.chain_start import read_start_record
+from sturdis.data.restore.plan import ChainGap
+from sturdis.data.restore.queues.earlier_restores import (
+    EarlierRestore,
+    EarlierRestores,
+    iter_marked_jobs,
+)
+from sturdis.data.restore.queues.job_records import DeletedJob
+from sturdis.data.restore.queues.lost_jobs import build_job_line
+from sturdis.data.restore.queues.replay import StreamReplay
+from sturdis.model.replies import as_int
+
+
+def find_last_unobserved_ms(store: Store, chains: Sequence[Chain]) -> int:
+    """Return when the last gap began that was more than a restart, or 0 if there is none."""
+    for before, after in reversed([*pairwise(chains)]):
+        if not read_start_record(store, after).observed_stop:
+            return segments.read_end_position(store, before).time_ms
+    return 0
+
+
+def flag_restored_jobs(
+    replay: StreamReplay,
+    earlier: EarlierRestores,
+    gaps: Sequence[ChainGap],
+    *,
+    unobserved_ms: int,
+    again: bool,
+) -> None:
+    """Flag the jobs that an earlier restore may have written without the backup recording it.
+
+    The stream has every restore, except those in a gap that began at or before `unobserved_ms`.
+    """
+    losses = [
+        (queue, loss)
+        for queue, history in replay.histories.items()
+        for loss in history.losses
+        if loss.fate not in ("back", "later")
+    ]
+    if not losses:
+        return
+    earlier.load(min(loss.time_ms for _queue, loss in losses))
+    gap_ends = {gap.since_ms: gap.until_ms for gap in gaps}
+    for queue, loss in losses:
+        noticed_ms = gap_ends.get(loss.time_ms, loss.time_ms)
+        may_lack_receipt = unobserved_ms > loss.time_ms and earlier.may_lack_receipt(noticed_ms)
+        if may_lack_receipt or earlier.has_queue(queue):
+            find = partial(earlier.find, queue, may_lack_receipt=may_lack_receipt)
+            _flag_job(loss, build_job_line(loss.job, replay.load), find, again=again)
+
+
+def _flag_job(
+    loss: DeletedJob,
+    line: JobLine,
+    find_restore: Callable[[JobLine, int], EarlierRestore],
+    *,
+    again: bool,
+) -> None:
+    restore = find_restore(line, loss.time_ms)
+    loss.may_have_run |= restore != "none"
+    if again:
+        return
+    loss.was_restored = restore == "here"
+    if held := extract_deferred_job(line, loss.time_ms):
+        loss.was_held_job_restored = find_restore(held, loss.time_ms) == "here"
+
+
+def clear_marked_jobs(replay: StreamReplay, target: RedisConnection, file: str) -> None:
+    """Unflag the jobs with a restore marker. They are not written again, so they need no pause."""
+    for queue, history in replay.histories.items():
+        if doubtful := [loss for loss in history.losses if loss.may_have_run]:
+            marked = {*iter_marked_jobs(target, queue, file)}
+            for loss in doubtful:
+                loss.may_have_run = (loss.job.id, as_int(loss.job.timestamp)) not in marked
