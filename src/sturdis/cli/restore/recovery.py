@@ -111,8 +111,11 @@ class QueueRestoreSession:
             ids = (name for name in typed if name != by_loss.ALL_LOSSES)
             known_losses = [*status.losses, *filter(None, [status.suspected])]
             has_all_ids = all(any(loss.has_id(name) for loss in known_losses) for name in ids)
-            needs_count = by_loss.ALL_LOSSES in typed and status.suspected is not None
-            if needs_count or not has_all_ids:
+            # So is counting the jobs that an unrecorded restart has lost.
+            is_only_suspected = status.suspected and not any(
+                loss.is_certain for loss in status.losses
+            )
+            if not has_all_ids or (is_only_suspected and by_loss.ALL_LOSSES in typed):
                 status = self._backup.status(server, advice, "restore")
         self._results.problems = [str(fault) for fault in status.faults]
         losses = unreadable.select_losses(status, typed)
@@ -127,9 +130,9 @@ class QueueRestoreSession:
             self._results.outdated.append(correction)
         damage = by_loss.find_unreadable_backup_error(status)
         is_by_id = by_loss.ALL_LOSSES not in opts.loss
-        lacks_jobs = bool(status.suspected and status.suspected.jobs)
-        self._results.is_incomplete = (damage is not None or lacks_jobs) and not is_by_id
+        self._results.is_incomplete = damage is not None and not is_by_id
         if not (losses or restarts):
+            self._results.is_incomplete |= bool(status.suspected and status.suspected.jobs)
             return self._finish(error=damage, text=self._format_no_losses(status))
         # A suggested command omits an address that covers all databases even if REDIS_URL ends
         # in /0.
