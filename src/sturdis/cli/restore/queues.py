@@ -105,12 +105,10 @@ def recover(
     """
     options = request.options
     choices = restore_jobs.JobRestoreArgs(dry_run, yes, options.policy.new_ids, options.release)
-    if server and not dry_run:
-        request = replace(request, is_read_only=not receipts.can_save(open_store(request.store)))
     with signals.interrupt_on_signal(), temporary_folder("undo") as folder:
         path = folder / "lost.jsonl"
         with _suggest_other_databases(find_left_out):
-            recovery = _find_lost_jobs(source, request, server, path)
+            recovery = _find_lost_jobs(source, request, server, path, dry_run=dry_run)
         _check_for_jobs_of_copy(output, request, recovery, loss)
         excluded_losses = find_left_out(recovery.exported_queues)
         origin = build_origin(
@@ -254,11 +252,18 @@ def _suggest_other_databases(find_left_out: ExcludedLossFinder) -> Iterator[None
 
 
 def _find_lost_jobs(
-    source: LostJobSource, request: QueueRestoreRequest, server: ConnectedServer | None, path: Path
+    source: LostJobSource,
+    request: QueueRestoreRequest,
+    server: ConnectedServer | None,
+    path: Path,
+    *,
+    dry_run: bool,
 ) -> SearchResult:
     if server is None:
         return source.find(request, None, path, show_copy_progress)
-    request = replace(request, target=earlier_restores.get_target_name(server))
+    is_read_only = not (dry_run or receipts.can_save(open_store(request.store)))
+    target = earlier_restores.get_target_name(server)
+    request = replace(request, target=target, is_read_only=is_read_only)
     with (
         server.link() as link,
         scripts.translate_redis_errors(link, f"{server.name} does not allow reading its queues"),

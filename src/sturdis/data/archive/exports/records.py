@@ -232,7 +232,7 @@ class MissedEvents(Struct, frozen=True):
         if self.cause == "unsubscribed":
             return (
                 f"{note}. It is unknown whether jobs that left the queue then ran or were deleted. "
-                "If they were deleted, pass the queue to `sturdis restore --queue`"
+                "If they were deleted, pass the queue to `restore --queue`"
             )
         return note
 
