@@ -47,9 +47,7 @@ from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.data.restore.queue_fetching import QueueFetcher
 from sturdis.data.restore.queues import locks, pauses, requeued, stream_doubts
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
-from sturdis.data.restore.queues.earlier_restores import (
-    EarlierRestores,
-)
+from sturdis.data.restore.queues.earlier_restores import EarlierRestores
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import (
     RestoreDoubts,
