@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
 from sturdis.access.local import clock
 from tests.support.backup_sites import (
     HOUR_MS,
@@ -249,6 +250,19 @@ def test_parent_from_a_file_is_stuck_if_two_jobs_can_be_its_child(env, clock_lag
     result = run("queues", "restore", env.url, file, "--yes", "--json")
     assert json.loads(result.stdout)["stuck_parents"] == 1
     assert env.server.call("HVALS", "bull:q:child:processed") == ()
+
+
+def test_parent_from_a_file_does_not_get_the_result_of_the_job_nearest_to_its_timestamp(env):
+    env.app(CHILD_SCRIPT + "await reuse('first'); await reuse('child');")
+    earlier_ms = clock.now_ms()
+    wait_until(lambda: clock.now_ms() > earlier_ms + MAX_CLOCK_SKEW_MS, "the jobs are far apart")
+    env.app(CHILD_SCRIPT + f"await flow('child', {{timestamp: {earlier_ms}}});")
+    file = env.folder / "jobs.jsonl"
+    run("queues", "export", env.url, "q", "--output", file)
+    env.server.call("DEL", *env.server.call("KEYS", "bull:q:*"))
+    env.app(CHILD_SCRIPT + "await finish('own');")
+    run("queues", "restore", env.url, file, "--yes")
+    assert env.server.call("HVALS", "bull:q:child:processed") in ((), (b'"own"',))
 
 
 def test_parent_from_a_file_does_not_get_the_result_of_a_later_job(env):

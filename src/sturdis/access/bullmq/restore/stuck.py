@@ -133,9 +133,11 @@ def _select_child(
     for job in jobs:
         if job.state == "completed" and job.detail == saved_result:
             return job
-    if len(jobs) > 1:
-        jobs = [job for job in jobs if _may_be_child(job, parent)]
-    if not jobs or _is_ambiguous(jobs, parent):
+    if len(jobs) > 1 and parent.waited_ms:
+        jobs = [job for job in jobs if event_sort_key(job.event)[0] > parent.waited_ms]
+    # The parent's timestamp cannot decide, because the application's clock may be off.
+    is_ambiguous = not parent.waited_ms and len({(job.state, job.detail) for job in jobs}) > 1
+    if not jobs or is_ambiguous:
         return None
     job = jobs[0]
     if not job.added or first_ms <= as_int(to_bytes(parent.fields["timestamp"])):
@@ -144,20 +146,3 @@ def _select_child(
     margin_ms = 0 if identity.may_be_generated(job.id) else MAX_FLOW_ADD_MS
     latest_ms = max(rules.get_waiting_since_ms(parent), parent.waited_ms) + margin_ms
     return job if event_sort_key(job.added)[0] <= latest_ms else None
-
-
-def _may_be_child(job: JobChange, parent: JobLine) -> bool:
-    ended_ms = event_sort_key(job.event)[0]
-    if parent.waited_ms:
-        return rules.may_be_pending_child(parent, ended_ms)
-    # If the application's clock is further off than this, no job fits.
-    earliest_ms = as_int(to_bytes(parent.fields["timestamp"])) - rules.MAX_CLOCK_SKEW_MS
-    latest_ms = rules.get_waiting_since_ms(parent) + rules.MAX_CLOCK_SKEW_MS
-    if not job.added:
-        return earliest_ms <= ended_ms
-    return earliest_ms <= event_sort_key(job.added)[0] <= latest_ms
-
-
-def _is_ambiguous(jobs: Sequence[JobChange], parent: JobLine) -> bool:
-    """Return whether the result depends on the application's clock, which may be off."""
-    return not parent.waited_ms and len({(job.state, job.detail) for job in jobs}) > 1
