@@ -60,6 +60,31 @@ class FaultyProxy(TcpProxy):
         super().__exit__(*error)
 
 
+class CuttableProxy(TcpProxy):
+    """Forwards to a loopback port, except during `cut`. It never refuses a connection."""
+
+    def __init__(self, target):
+        super().__init__(target)
+        self._clients = weakref.WeakSet()
+        self._is_cut = False
+
+    def verify_request(self, request, _address):
+        self._clients.add(request)
+        return not self._is_cut
+
+    @contextlib.contextmanager
+    def cut(self):
+        """Close all connections, and each new one during the block."""
+        self._is_cut = True
+        for client in [*self._clients]:
+            with contextlib.suppress(OSError):
+                client.shutdown(socket.SHUT_RDWR)
+        try:
+            yield
+        finally:
+            self._is_cut = False
+
+
 class LatencyProxy(TcpProxy):
     """Adds `delay_ms` to each round trip, without limiting the bandwidth."""
 

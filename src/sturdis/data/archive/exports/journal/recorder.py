@@ -26,6 +26,7 @@ from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RefusedError, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import notices
+from sturdis.data.archive.downtime import Downtime
 from sturdis.data.archive.exports.journal import capture, segments
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.change_poller import ChangePoller, JobCountTracker
@@ -68,11 +69,6 @@ METERED_INTERVALS = PollIntervals(15.0, 60.0)
 
 MAX_READ_GAP_SECONDS = 2.0
 """If events go unread for longer than this, deleted jobs may have run before the deletion."""
-
-MAX_RESTART_SECONDS = 60.0
-"""Maximum outage duration to treat as a restart or failover when the run ID changes.
-
-We assume that no jobs ran during such an outage."""
 
 RECONNECT_SECONDS = 0.1
 MAX_RECONNECT_SECONDS = 5.0
@@ -152,6 +148,7 @@ class JournalRecorder:
         self._current_at = float("-inf")
         """The monotonic time up to which all events have been read."""
         self._failing_since: float | None = None
+        self._downtime = Downtime(self._run_ids, self._current_at)
 
     def start(self, previous: ExportRecord | None, after_ms: int) -> SegmentUploader:
         """Resume recording from the end of the `previous` change log, unless already running.
@@ -332,7 +329,11 @@ class JournalRecorder:
         elif self._failing_since is None:
             why = f"{error.what}: {error.why}" if isinstance(error, SturdisError) else str(error)
             self._notify(notices.BackupInterrupted("the queues' events are not being read", why))
-        self._failing_since = self._failing_since or now
+        if self._failing_since is None:
+            self._failing_since = now
+            waited_until = self._current_at + self.pace.look_seconds  # for events that never came
+            self._downtime = Downtime(self._run_ids, min(now, waited_until))
+        self._downtime.record_failure(error, now)
         self._census.reset_restore_marks()
         self._finish_sync(self._syncs_requested, None)
         pause = min(MAX_RECONNECT_SECONDS, RECONNECT_SECONDS + (now - self._failing_since) / 10)
@@ -373,7 +374,8 @@ class JournalRecorder:
         """Handle a new connection, ensuring that any missed events are reported as a gap."""
         current_run_ids = read_run_ids(masters)
         self._is_new_process = bool(self._run_ids) and current_run_ids != self._run_ids
-        if self._is_new_process and time.monotonic() - self._current_at < MAX_RESTART_SECONDS:
+        self._downtime.record_answer(current_run_ids, time.monotonic())
+        if self._is_new_process and self._downtime.was_only_restart(current_run_ids):
             self._current_at = time.monotonic()
         if self._is_new_process:
             self.export_wanted.set()

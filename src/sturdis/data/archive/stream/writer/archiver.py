@@ -181,7 +181,7 @@ class Archiver(ArchiverState):
         """
         logger.debug("retrying replication after %s", error)
         if error.code == "archive.store":  # the server may have come back in the meantime
-            self.lost_run_id = ""
+            self.downtime = None
         if error.code == "archive.no_room":
             self._report_low_memory(error)
             return pause

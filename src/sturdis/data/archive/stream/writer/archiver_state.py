@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from threading import Event
+from typing import TYPE_CHECKING
 
 from sturdis.data.archive import resyncs
 from sturdis.data.archive.advice import BackupCommandBuilder
@@ -28,6 +29,9 @@ from sturdis.data.archive.stream.writer.replicas import SourceSelector
 from sturdis.data.archive.stream.writer.stamps import TimestampGenerator
 from sturdis.model import liveness
 from sturdis.model.address import Address
+
+if TYPE_CHECKING:
+    from sturdis.data.archive.downtime import Downtime
 
 SEGMENT_INTERVAL_SECONDS = 1.0
 """Segment upload interval in seconds while the server is receiving writes."""
@@ -119,8 +123,8 @@ class ArchiverState:
         """Position after the end marker that this process wrote to the last chain."""
         self.stored: ResumePosition | None = None
         """The current end of the backup, or None while not replicating."""
-        self.lost_run_id = ""
-        """The server that closed the replication link, unless it is known to have outlived that."""
+        self.downtime: Downtime | None = None
+        """The time since the replication link closed, if the backup was keeping up until then."""
         self.has_buffered_writes = Event()
         self.wants_snapshot = Event()
         """Event that requests a full resync to start a new chain."""

@@ -38,6 +38,10 @@ class ReplicationHandshake:
         self._checked_chain = ""
         """The chain that the server was found to succeed before it was asked for a snapshot."""
 
+    def _get_master_run_id(self, server: ReplicationConnection) -> str:
+        source = self._archiver.source
+        return source.get_master_run_id(server.info) if source else server.info.get("run_id", "")
+
     def _expects_full_resync(self, server: ReplicationConnection) -> bool:
         if (position := self.position) is None:
             return True
@@ -132,6 +136,8 @@ class ReplicationHandshake:
         if ends and has_kept_running(server.info, start, ends[-1]):
             loaded_keys = None
         increments, flushes = self._read_statistics(server) if existing_chains else (None, None)
+        downtime = archiver.downtime
+        is_restart = downtime and downtime.was_only_restart(self._get_master_run_id(server))
         inherited_offset = replies.get_int_field(server.info, "second_repl_offset") - 1
         inherited = layout.format_position(server.info.get("master_replid2", ""), inherited_offset)
         record = ChainStartRecord(
@@ -151,7 +157,7 @@ class ReplicationHandshake:
             loaded_keys=UNSET if loaded_keys is None else loaded_keys,
             inherited=inherited if inherited_offset >= 0 else UNSET,
             from_disk=server.has_saved_snapshot or UNSET,
-            observed_stop=bool(archiver.lost_run_id and not flushes) or UNSET,
+            observed_stop=(is_restart and flushes == 0) or UNSET,
         )
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)
@@ -191,7 +197,7 @@ class ReplicationHandshake:
         with suppress(SturdisError), client.RedisConnection(self._archiver.address) as conn:
             info = client.info(conn)
             calls = client.info(conn, "commandstats")
-            if not (isinstance(info, dict) and isinstance(calls, dict)):
+            if not (isinstance(info, dict) and isinstance(calls, dict) and calls):
                 return None, None
             if info.get("run_id") == server.info.get("run_id"):
                 flushes = replies.sum_command_stats(calls, "flushall", "flushdb")

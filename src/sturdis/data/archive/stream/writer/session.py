@@ -18,6 +18,7 @@ from sturdis.access import deadline
 from sturdis.access.local import clock
 from sturdis.access.redis import connection_errors
 from sturdis.data.archive import segments
+from sturdis.data.archive.downtime import Downtime
 from sturdis.data.archive.layout import (
     SegmentObject,
     StreamPosition,
@@ -133,7 +134,7 @@ class ReplicationSession(ReplicationHandshake):
         """Replicate until disconnected or stopped, then upload any remaining data."""
         archiver = self._archiver
         segments.require_readable(archiver.store)  # check first, to avoid a needless fork
-        with ReplicationConnection(archiver.address, self._stop) as server:
+        with self._connect() as server:
             # With --max-loss, the server refuses all writes until the backup attaches. So unless
             # it can evict keys, attaching is never worse than waiting.
             is_bounded = archiver.most_behind < math.inf
@@ -149,8 +150,6 @@ class ReplicationSession(ReplicationHandshake):
                 raise connection_errors.connection_lost_error(
                     archiver.address, link_guard.SHUTDOWN_REASON
                 )
-            if self._get_master_run_id(server) == archiver.lost_run_id:
-                archiver.lost_run_id = ""
             if self._expects_full_resync(server) and not self._prepare_full_resync(server):
                 self.is_postponed = True
                 return
@@ -164,6 +163,22 @@ class ReplicationSession(ReplicationHandshake):
                     self._replicate(server)
                 finally:
                     self.has_begun |= link_guard.is_shutting_down(self._guard.info)
+
+    def _connect(self) -> ReplicationConnection:
+        """Connect to the server, and record what that shows about its downtime."""
+        archiver = self._archiver
+        downtime = archiver.downtime
+        try:
+            server = ReplicationConnection(archiver.address, self._stop)
+        except TargetError as error:
+            if downtime and not archiver.source:  # a replica's refusal says nothing of its master
+                downtime.record_failure(error, time.monotonic())
+            raise
+        if downtime and link_guard.is_shutting_down(server.info):  # writes are paused meanwhile
+            downtime.record_pause(self._get_master_run_id(server), time.monotonic())
+        elif downtime:
+            downtime.record_answer(self._get_master_run_id(server), time.monotonic())
+        return server
 
     def _replicate(self, server: ReplicationConnection) -> None:
         archiver = self._archiver
@@ -190,7 +205,8 @@ class ReplicationSession(ReplicationHandshake):
         except StreamError as error:
             raise connection_errors.unresponsive_error(archiver.address, str(error)) from error
         finally:
-            archiver.lost_run_id = run_id if self._has_followed_to_end(pending) else ""
+            is_complete = self._has_followed_to_end(pending)
+            archiver.downtime = Downtime(run_id, time.monotonic()) if is_complete else None
             # The last upload can take any time, unless we are stopping. In that case, the link
             # tells the next backup process to wait for this one.
             if not self._stop.is_set():
@@ -204,10 +220,6 @@ class ReplicationSession(ReplicationHandshake):
         lag_seconds = self._get_lag_seconds(time.monotonic())
         is_uploading = lag_seconds < self._archiver.every + STALLED_SECONDS
         return has_read_all and is_uploading and not self.went_silent
-
-    def _get_master_run_id(self, server: ReplicationConnection) -> str:
-        source = self._archiver.source
-        return source.get_master_run_id(server.info) if source else server.info.get("run_id", "")
 
     def _follow(self, server: ReplicationConnection, pending: ReplicationBuffer) -> None:
         archiver = self._archiver
