@@ -87,9 +87,9 @@ class BackupEnv:
         assert result.returncode == bool(report["problems"])
         return report
 
-    def restore(self, *options):
+    def restore(self, *options, exit_code=0):
         result = sturdis("restore", self.address, "--into", self.url, *options, "--yes", "--json")
-        assert result.returncode == 0, result.stdout + result.stderr
+        assert result.returncode == exit_code, result.stdout + result.stderr
         report = json.loads(result.stdout)
         return report["losses"][0] if "--loss" in options else report
 

@@ -35,7 +35,15 @@ from sturdis.model.address import Address, RotatingPassword
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
-from sturdis.model.replies import CLIENT_NAME, Command, ErrorReply, Reply, as_text, command_name
+from sturdis.model.replies import (
+    CLIENT_NAME,
+    Command,
+    ErrorReply,
+    Reply,
+    as_text,
+    command_name,
+    sum_command_stats,
+)
 from sturdis.model.slots import extract_hash_tag
 from sturdis.text.units import make_printable
 
@@ -638,6 +646,12 @@ def execute_batches(
 def info(connection: RedisConnection, *section: str) -> Mapping[str, str] | Unavailable:
     """Run INFO, optionally for a given section, and return the parsed fields."""
     return parse_info_reply(connection.call("INFO", *section))
+
+
+def count_calls(connection: RedisConnection, *commands: str) -> int | None:
+    """Return how often the server has run these commands, or None if it does not report that."""
+    calls = info(connection, "commandstats")
+    return sum_command_stats(calls, *commands) if isinstance(calls, Mapping) and calls else None
 
 
 def parse_info_reply(reply: Reply) -> Mapping[str, str] | Unavailable:

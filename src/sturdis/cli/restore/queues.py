@@ -119,9 +119,7 @@ def recover(
             left_out=excluded_losses,
             loss=loss,
         )
-        # --to TIME covers all later bulk deletions, and an undecrypted part of the backup may hide
-        # one.
-        status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
+        status = _choose_exit_code(recovery, again=options.again, dry_run=dry_run)
         if recovery.outcomes and server:
             origin = _add_receipt(output, origin, request.store, server)
             result = restore_jobs.perform_restore(
@@ -162,6 +160,13 @@ def recover(
     return restore_jobs.RestoreOutput(status, values, text), {
         *(loss.queues if loss else request.queues)
     }
+
+
+def _choose_exit_code(recovery: SearchResult, *, again: bool, dry_run: bool) -> int:
+    # --to TIME covers all later bulk deletions, and an undecrypted part of the backup may hide one.
+    may_hide_loss = recovery.unopened and recovery.since_ms is not None
+    skips_lost_jobs = recovery.doubts.was_restored_here and not (again or dry_run)
+    return UNDETERMINED if may_hide_loss or skips_lost_jobs else OK
 
 
 def _add_receipt(

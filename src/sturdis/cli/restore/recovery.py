@@ -130,7 +130,7 @@ class QueueRestoreSession:
             self._results.outdated.append(correction)
         damage = by_loss.find_unreadable_backup_error(status)
         is_by_id = by_loss.ALL_LOSSES not in opts.loss
-        self._results.is_incomplete = damage is not None and not is_by_id
+        self._results.is_incomplete = bool(damage or status.comparison_error) and not is_by_id
         if not (losses or restarts):
             self._results.is_incomplete |= bool(status.suspected and status.suspected.jobs)
             return self._finish(error=damage, text=self._format_no_losses(status))
@@ -141,6 +141,8 @@ class QueueRestoreSession:
         if damage and not is_by_id:
             what = "it is unknown whether other jobs were lost too"
             self._output.warning(what, why=damage.why, do=damage.do)
+        elif self._results.is_incomplete:
+            self._output.warning(status.comparison_error)
         return code
 
     def restore_losses(self, losses: Sequence[OpenLoss], *, in_all_databases: bool = True) -> int:
@@ -307,6 +309,8 @@ class QueueRestoreSession:
         if status.suspected and status.suspected.jobs:
             jobs = units.pluralize(status.suspected.jobs, "backed-up job")
             headline = f"Nothing was restored, although the server lacks {jobs}"
+        elif status.comparison_error:
+            headline = "Nothing was restored, and it is unknown whether jobs were lost"
         return screen.join_sections(
             screen.format_headline(headline),
             listing.format_uncertain_losses(uncertain),

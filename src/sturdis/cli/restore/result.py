@@ -17,7 +17,7 @@ class LossResults:
     outdated: list[JsonFields] = field(default_factory=list)
     problems: Sequence[str] = ()
     is_incomplete: bool = False
-    """Whether damage to the backup may hide other losses."""
+    """Whether there may be other losses, for example because the backup is damaged."""
 
     def to_dict(self) -> dict[str, object]:
         """Return the JSON fields. A single loss also has the same fields as `--queue`."""

@@ -144,6 +144,8 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     closed_losses: Sequence[ClosedLoss] = ()
     """The latest losses that were restored or acknowledged."""
     flushes: FlushCoverage = FlushCoverage()
+    comparison_error: str = ""
+    """The entry in `notes` that says why losses after the backup's last write are unknown."""
 
     def build_overview(self, now_ms: int) -> BackupOverview:
         """Return the facts that the dashboard shows on its first screen."""

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.data.archive import receipts, rollbacks
+from sturdis.errors import OK, UNDETERMINED
 from tests.support.backup_sites import (
     ExportsEnv,
     JournalEnv,
@@ -63,7 +64,7 @@ def test_restored_jobs_that_ran_unobserved_are_not_repeated(backup_env, package,
         with backup_env.backed_up():
             pass
 
-    report = backup_env.restore("--loss", "all")
+    report = backup_env.restore("--loss", "all", exit_code=UNDETERMINED)
     assert [job["id"] for job in report["restored_before"]] == [*"12345"]
     backup_env.restart(backup_env.save())
     assert (count_waiting_jobs(backup_env), backup_env.unfinished("mails")) == (0, 2)
@@ -111,7 +112,7 @@ def test_server_is_recognized_under_another_address(backup_env):
     backup_env.restore_losses()
     wipe(backup_env)
     backup_env.url = backup_env.url.replace(LOOPBACK, "localhost")
-    assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5
+    assert len(backup_env.restore("--loss", "all", exit_code=UNDETERMINED)["restored_before"]) == 5
 
 
 def test_queue_is_paused_if_the_server_has_restarted_and_has_another_address(backup_env):
@@ -130,7 +131,7 @@ def test_jobs_that_a_restore_left_out_are_not_withheld(backup_env):
     backup_env.app("await add('mails', { jobId: 'a' });")
     backup_env.restore_losses()
     wipe(backup_env)
-    report = backup_env.restore("--loss", "all", "--new-ids")
+    report = backup_env.restore("--loss", "all", "--new-ids", exit_code=UNDETERMINED)
     assert [job["id"] for job in report["restored_before"]] == ["b"]
     assert count_waiting_jobs(backup_env) == 1
 
@@ -151,7 +152,8 @@ def test_interrupted_restore_continues_unless_its_markers_are_gone(backup_env, i
         receipts.save(backup_env.store, replace(receipt, queues=queues))
     assert backup_env.restore("--loss", "all", "--dry-run")["jobs"] == 5
     wipe(backup_env)
-    assert backup_env.restore("--loss", "all")["jobs"] == (5 if is_listed else 0)
+    report = backup_env.restore("--loss", "all", exit_code=OK if is_listed else UNDETERMINED)
+    assert report["jobs"] == (5 if is_listed else 0)
 
 
 def test_restore_works_if_its_receipt_cannot_be_stored(backup_env):
@@ -178,7 +180,8 @@ def test_queue_is_paused_if_an_earlier_restore_could_leave_no_receipt(backup_env
     assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
 
 
-def test_queue_is_paused_if_a_restart_can_have_erased_a_restore_without_a_receipt(backup_env):
+@pytest.mark.parametrize("how", ["flush", "restart"])
+def test_queue_is_paused_if_a_restore_without_a_receipt_can_have_been_erased(backup_env, how):
     backup_env.plant("mails", 5)
     lose_everything(backup_env)
     distinct_start_ms = clock.now_ms() + 2 * rollbacks.UPTIME_ERROR_MS
@@ -186,9 +189,22 @@ def test_queue_is_paused_if_a_restart_can_have_erased_a_restore_without_a_receip
     (receipt,) = backup_env.folder.glob("store/restores/receipt-*")
     receipt.unlink()  # a stand-in for a restore by 0.6.0, or by a user with read-only access
     wait_until(lambda: clock.now_ms() > distinct_start_ms, "the uptime will show the restart")
-    wipe(backup_env, "restart")
+    wipe(backup_env, how)
     assert len(backup_env.restore("--loss", "all")["may_have_run"]) == 5
     assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
+
+
+def test_flushes_up_to_the_loss_do_not_pause_the_queue(backup_env):
+    with backup_env.backed_up():
+        pass
+    if not isinstance(backup_env, StreamEnv):  # the stream counts only flushes that it has
+        backup_env.server.call("FLUSHALL")
+    backup_env.plant("mails", 5)
+    lose_everything(backup_env)
+    args = ("--into", backup_env.url, "--loss", "all", "--yes")
+    result = sturdis("restore", backup_env.address, *args)
+    assert "may have left no record" not in " ".join(result.stderr.split())
+    assert count_waiting_jobs(backup_env) == 5
 
 
 def test_queue_is_paused_if_a_receipt_is_unreadable(backup_env):
@@ -234,7 +250,7 @@ def test_snapshot_from_during_a_restore_does_not_hide_it(backup_env):
     backup_env.server.call(
         "HSET", "bull:mails:sturdis:removed", f"restore@{receipt.token}", "begun"
     )
-    assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5
+    assert len(backup_env.restore("--loss", "all", exit_code=UNDETERMINED)["restored_before"]) == 5
 
 
 def test_server_is_recognized_with_another_user(backup_env):
@@ -244,7 +260,7 @@ def test_server_is_recognized_with_another_user(backup_env):
     url = backup_env.url.replace("//", "//admin:secret@")
     sturdis("restore", backup_env.address, "--into", url, "--loss", "all", "--yes")
     wipe(backup_env, "restart")
-    assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5
+    assert len(backup_env.restore("--loss", "all", exit_code=UNDETERMINED)["restored_before"]) == 5
 
 
 def test_job_that_was_held_back_is_not_repeated(backup_env):
@@ -258,7 +274,7 @@ def test_job_that_was_held_back_is_not_repeated(backup_env):
     backup_env.restore_losses()
     backup_env.app(build_finish_script("mails", 1))
     wipe(backup_env)
-    assert len(backup_env.restore("--loss", "all")["restored_before"]) == 1
+    assert len(backup_env.restore("--loss", "all", exit_code=UNDETERMINED)["restored_before"]) == 1
     assert count_waiting_jobs(backup_env) == 0
 
 
@@ -280,4 +296,5 @@ def test_jobs_are_not_repeated_if_the_backup_could_not_reach_the_server(backup_e
         call("ACL", "SETUSER", "backup", "on")
         backup_env.plant("reports", 1)
         backup.await_change("1")
-        assert len(backup_env.restore("--loss", "all")["restored_before"]) == 5
+        report = backup_env.restore("--loss", "all", exit_code=UNDETERMINED)
+        assert len(report["restored_before"]) == 5

@@ -3,16 +3,26 @@
 import signal
 import subprocess
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from sturdis.data.archive import downtime
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stream.writer import link_guard
 from sturdis.errors import OK, UNDETERMINED
-from tests.support.backup_sites import ExportsEnv, StreamEnv, build_add_script, build_finish_script
+from tests.support.archives import archiving
+from tests.support.backup_sites import (
+    ExportsEnv,
+    JournalEnv,
+    StreamEnv,
+    build_add_script,
+    build_finish_script,
+)
+from tests.support.bad_links import CuttableProxy
+from tests.support.journals import JournalBackup
 from tests.support.running import STURDIS, sturdis
-from tests.support.servers import wait_until
+from tests.support.servers import TcpProxy, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -96,6 +106,87 @@ def test_backup_that_was_behind_does_not_rule_out_runs_before_a_restart(backup_e
         wait_until(backup_env.losses, "the backup has recorded the loss")
         backup_env.catch_up()
         assert len(backup_env.restore("--loss", "all")["may_have_run"]) == 3
+
+
+@contextmanager
+def backing_up_through(backup_env, port):
+    """Run a backup process that connects to another port. Yield a wait for its next snapshot."""
+    if isinstance(backup_env, StreamEnv):
+        with archiving(port, backup_env.store) as archiver:
+            archiver.next(InSync)
+            yield lambda: archiver.next(InSync)
+    else:
+        backup = JournalBackup(port, backup_env.address)
+        with backup.running():
+            backup_env.plant("probe", 1)
+            backup.await_change("1")
+            yield lambda: wait_until(lambda: backup.newest().losses, "an export has the loss")
+
+
+def outlast_restart():
+    until = time.monotonic() + downtime.MAX_STOP_SECONDS + 1
+    wait_until(lambda: time.monotonic() > until, "the outage is too long for a quick restart")
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv, JournalEnv], indirect=True)
+@pytest.mark.parametrize("package", ["bullmq", BULL])
+def test_jobs_may_have_run_if_the_network_was_cut_before_a_restart(backup_env, package):
+    backup_env.app(build_add_script("mails", 5), package)
+    with (
+        CuttableProxy(backup_env.server.port) as proxy,
+        backing_up_through(backup_env, proxy.port) as await_snapshot,
+    ):
+        with proxy.cut():
+            backup_env.app(build_finish_script("mails", 2), package)
+            outlast_restart()
+            backup_env.restart()
+        await_snapshot()
+        assert len(backup_env.restore("--queue", "mails")["may_have_run"]) == 5
+    call = backup_env.server.call
+    assert call("HEXISTS", "bull:mails:meta", "paused") or call("EXISTS", "bull:mails:meta-paused")
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv, JournalEnv], indirect=True)
+def test_server_that_refused_connections_ran_no_jobs(backup_env):
+    backup_env.plant("mails", 5)
+    with backing_up_through(backup_env, backup_env.server.port) as await_snapshot:
+        backup_env.server.kill()
+        outlast_restart()
+        backup_env.restart()
+        await_snapshot()
+        assert backup_env.restore("--queue", "mails")["may_have_run"] == []
+    assert backup_env.server.call("LLEN", "bull:mails:wait") == 5
+
+
+class ProxyWithoutStatistics(TcpProxy):
+    def answers(self, sent):
+        return sent.replace(b"cmdstat_", b"#mdstat_")
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+def test_restart_does_not_rule_out_runs_if_the_flush_count_is_unknown(backup_env):
+    backup_env.plant("mails", 5)
+    with (
+        ProxyWithoutStatistics(backup_env.server.port) as proxy,
+        backing_up_through(backup_env, proxy.port) as await_snapshot,
+    ):
+        backup_env.restart()
+        await_snapshot()
+        assert len(backup_env.restore("--queue", "mails")["may_have_run"]) == 5
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_restore_of_all_losses_fails_if_the_server_cannot_be_compared(backup_env, restarts):
+    backup_env.plant("mails", 3)
+    with backup_env.backed_up():
+        pass
+    backup_env.restart() if restarts else backup_env.server.call("FLUSHALL")
+    backup_env.server.call("ACL", "SETUSER", "default", "-hget")
+    args = ("--into", backup_env.url, "--loss", "all", "--yes")
+    result = sturdis("restore", backup_env.address, *args)
+    assert result.returncode == UNDETERMINED
+    assert "it is unknown whether jobs were lost" in result.stdout
 
 
 @pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)

@@ -45,7 +45,6 @@ from sturdis.data.archive.stream.loss import deletions, flushes, quiet, unrecord
 from sturdis.data.archive.stream.loss.chain_review import MAX_QUIET_LOSSES
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
-from sturdis.model import replies
 from sturdis.model.closed_losses import FlushCoverage
 from sturdis.model.facts import Unavailable
 from sturdis.text import units
@@ -97,7 +96,7 @@ class StreamBackup:
         deleted = list[QuietLoss]()
         compared_ms = clock.now_ms()
         unrecorded_losses: list[OpenLoss] = []
-        notes: list[str] = []
+        comparison_error = ""
         flush_coverage = FlushCoverage()
         if server is None:
             status = check_status(self.store, None, advice=advice)
@@ -117,7 +116,7 @@ class StreamBackup:
                         elif suspected and use == "restore":
                             suspected = replace(suspected, jobs=self._count_missing_jobs(conn))
                     except unrecorded.ComparisonError as error:
-                        notes.append(f"{NOT_COMPARED_MESSAGE}: {error}")
+                        comparison_error = f"{NOT_COMPARED_MESSAGE}: {error}"
                 if use == "restore":
                     deleted = self._find_quiet_losses(status, server, conn)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
@@ -129,7 +128,7 @@ class StreamBackup:
             lag_bytes=status.behind,
             faults=status.faults,
             losses=[*recorded_losses, *unrecorded_losses],
-            notes=(*status.notes, *notes),
+            notes=(*status.notes, *filter(None, [comparison_error])),
             advice=advice,
             values=msgspec.to_builtins(values),
             suspected=suspected,
@@ -140,6 +139,7 @@ class StreamBackup:
                 for loss in status.closed_losses
             ],
             flushes=flush_coverage,
+            comparison_error=comparison_error,
         )
         return add_restore_history(result, self.store, server, use)
 
@@ -362,10 +362,7 @@ def _convert_quiet_loss(loss: QuietLoss) -> OpenLoss:
 
 
 def _count_flush_calls(conn: RedisConnection) -> int:
-    calls = client.info(conn, "commandstats")
-    return (
-        0 if isinstance(calls, Unavailable) else replies.sum_command_stats(calls, *_FLUSH_COMMANDS)
-    )
+    return client.count_calls(conn, *_FLUSH_COMMANDS) or 0
 
 
 def _detect_unrecorded_restart(chain: ArchivedChain, conn: RedisConnection) -> OpenLoss | None:

@@ -1,6 +1,6 @@
 """Reads the server state needed for an automatic restore."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from sturdis.access.bullmq import discovery, scripts
 from sturdis.access.bullmq.restore.destination import DestinationQueue
@@ -54,18 +54,11 @@ def read_process_info(
         loaded_keys=int(loaded) if loaded.isdecimal() else None,
         aof_bytes=replies.get_int_field(info, "aof_base_size"),
         aof_current_bytes=replies.get_int_field(info, "aof_current_size"),
-        flushes=_count_calls(link, "flushall", "flushdb") if with_flushes else None,
+        flushes=client.count_calls(link, "flushall", "flushdb") if with_flushes else None,
         evicted_keys=replies.get_int_field(info, "evicted_keys"),
         used_memory=replies.get_effective_memory_usage(info),
         maxmemory=replies.get_int_field(info, "maxmemory"),
     )
-
-
-def _count_calls(link: RedisConnection, *commands: str) -> int | None:
-    calls = client.info(link, "commandstats")
-    if isinstance(calls, Mapping) and calls:
-        return replies.sum_command_stats(calls, *commands)
-    return None
 
 
 def is_loading(server: ConnectedServer) -> bool:
@@ -130,7 +123,7 @@ def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
         has_restored_jobs=has_restored_jobs,
         has_older_job=has_older_job,
         other_keys=other_key_count,
-        deletions=_count_calls(link, "del", "unlink"),
+        deletions=client.count_calls(link, "del", "unlink"),
     )
 
 

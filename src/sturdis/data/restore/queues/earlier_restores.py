@@ -48,6 +48,7 @@ class EarlierRestores:
         info = _read_server_info(link)
         self._run_id = info.get("run_id", "")
         self._started_ms = rollbacks.find_start_ms(info, clock.now_ms()) or 0
+        self._flushes = client.count_calls(link, "flushall", "flushdb") or 0
         self._receipts: list[RestoreReceipt] = []
         self._by_queue: dict[Queue, list[tuple[RestoreReceipt, QueueReceipt]]] = {}
         self._has_unreadable_receipt = False
@@ -60,11 +61,18 @@ class EarlierRestores:
         self._by_queue = {}
         self._has_unreadable_receipt = None in stored
 
-    def may_lack_receipt(self, noticed_ms: int) -> bool:
-        """Return whether a restore since a time may have left no trace, if the backup missed it."""
-        # Version 0.6.0 writes no receipts, and a restart erases the markers.
-        has_restarted = self._started_ms - rollbacks.UPTIME_ERROR_MS > noticed_ms
-        return has_restarted or self._is_read_only or self._has_unreadable_receipt
+    def has_restarted_since(self, time_ms: int) -> bool:
+        """Return whether the server's uptime shows that it started after a time."""
+        return self._started_ms - rollbacks.UPTIME_ERROR_MS > time_ms
+
+    def may_lack_receipt(self, noticed_ms: int, known_flushes: int) -> bool:
+        """Return whether a restore since a time may have left no trace, if the backup missed it.
+
+        `known_flushes` is how many of the server's flushes cannot have followed such a restore.
+        """
+        # Version 0.6.0 writes no receipts, and a restart or a flush erases the markers.
+        may_lack_markers = self.has_restarted_since(noticed_ms) or self._flushes > known_flushes
+        return may_lack_markers or self._is_read_only or self._has_unreadable_receipt
 
     def has_queue(self, queue: Queue) -> bool:
         """Return whether there is a receipt that can apply to a queue."""
@@ -87,6 +95,7 @@ class EarlierRestores:
             return "none"
         self.doubts.queues.add(queue)
         if any(map(self._is_same_server, matches)):
+            self.doubts.was_restored_here = True
             return "here"
         # After a restart, this server cannot be recognized under another address.
         self.doubts.other_targets.update(receipt.target for receipt in matches)

@@ -85,6 +85,14 @@ class ExportPart(Struct, frozen=True):
         """The time of the last export before the jobs were lost."""
         return self.record.accident.base_ms if self.record.accident else self.record.time_ms
 
+    @property
+    def known_flushes(self) -> int:
+        """A lower bound for the server's flush count when the loss was noticed."""
+        deletion = self.record.accident
+        if deletion is None:
+            return (self.record.flushes or 0) + 1
+        return self.record.flushes or int(deletion.kind == "flush")  # 0.6.0 stored no count
+
     def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
         deletion = self.record.accident
@@ -439,12 +447,9 @@ class _Comparison:
             return "none"
         deletion = self._part.record.accident
         noticed_ms = deletion.noticed_ms if deletion else self._events[name].evidence.now_ms
-        return self._earlier.find(
-            self._outcomes[name].queue,
-            job,
-            self._part.base_ms,
-            may_lack_receipt=self._earlier.may_lack_receipt(noticed_ms),
-        )
+        may_lack_receipt = self._earlier.may_lack_receipt(noticed_ms, self._part.known_flushes)
+        queue = self._outcomes[name].queue
+        return self._earlier.find(queue, job, self._part.base_ms, may_lack_receipt=may_lack_receipt)
 
     def _process_job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
         """Decide and record a job's outcome, and return its export line if it is restored."""

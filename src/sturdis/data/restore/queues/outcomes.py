@@ -165,6 +165,8 @@ class RestoreDoubts(Struct):
     """Why an earlier restore may have let some of the lost jobs run."""
 
     queues: set[Queue] = field(default_factory=set)
+    was_restored_here: bool = False
+    """Whether a receipt shows that some of the jobs were restored to this server."""
     other_targets: set[str] = field(default_factory=set)
     """The other addresses to which some of the jobs were restored."""
     may_lack_receipt: bool = False

@@ -38,7 +38,12 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.data.archive.stream.loss import loss_detection, review, unrecorded
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex, scan
-from sturdis.data.archive.stream.loss.deletions import DeletionDetector, DeletionEvent, group_traces
+from sturdis.data.archive.stream.loss.deletions import (
+    FLUSH_KINDS,
+    DeletionDetector,
+    DeletionEvent,
+    group_traces,
+)
 from sturdis.data.archive.stream.loss.restarts import find_new_keys
 from sturdis.data.archive.stream.loss.review_state import LossReview
 from sturdis.data.restore import plan, points, run
@@ -203,8 +208,15 @@ class LostJobSearch:
         else:
             chains = [span.chain for span in self._spans]
             unobserved_ms = stream_doubts.find_last_unobserved_ms(self._store, chains)
+        events = (*self._selected_events, *self._skipped_events)
+        commands = (event for event in events if not isinstance(event, RestartEvent))
         stream_doubts.flag_restored_jobs(
-            self.replay, earlier, self.gaps, unobserved_ms=unobserved_ms, again=request.again
+            self.replay,
+            earlier,
+            self.gaps,
+            flush_times=[event.time_ms for event in commands if event.kind in FLUSH_KINDS],
+            unobserved_ms=unobserved_ms,
+            again=request.again,
         )
         stream_doubts.clear_marked_jobs(self.replay, target, _make_file_id(self._selected_events))
         self._doubts = earlier.doubts

@@ -36,12 +36,14 @@ def flag_restored_jobs(
     earlier: EarlierRestores,
     gaps: Sequence[ChainGap],
     *,
+    flush_times: Sequence[int],
     unobserved_ms: int,
     again: bool,
 ) -> None:
     """Flag the jobs that an earlier restore may have written without the backup recording it.
 
     The stream has every restore, except those in a gap that began at or before `unobserved_ms`.
+    `flush_times` has the flushes that are in the stream.
     """
     losses = [
         (queue, loss)
@@ -53,9 +55,15 @@ def flag_restored_jobs(
         return
     earlier.load(min(loss.time_ms for _queue, loss in losses))
     gap_ends = {gap.since_ms: gap.until_ms for gap in gaps}
+    open_gap_ms = gaps[-1].since_ms if gaps and gaps[-1].keys is None else None
+    recorded_flushes = sum(not earlier.has_restarted_since(time_ms) for time_ms in flush_times)
     for queue, loss in losses:
         noticed_ms = gap_ends.get(loss.time_ms, loss.time_ms)
-        may_lack_receipt = unobserved_ms > loss.time_ms and earlier.may_lack_receipt(noticed_ms)
+        # The loss may itself be a flush that the backup has not reached.
+        known_flushes = recorded_flushes + (loss.time_ms == open_gap_ms)
+        may_lack_receipt = unobserved_ms > loss.time_ms and earlier.may_lack_receipt(
+            noticed_ms, known_flushes
+        )
         if may_lack_receipt or earlier.has_queue(queue):
             find = partial(earlier.find, queue, may_lack_receipt=may_lack_receipt)
             _flag_job(loss, build_job_line(loss.job, replay.load), find, again=again)

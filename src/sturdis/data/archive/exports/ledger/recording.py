@@ -461,6 +461,7 @@ def _store_deletion(
         masters=table.base.masters,
         sha256=sha256,
         queues=tuple(states),
+        flushes=later.counters.flushes,
         accident=deletion,
     )
     storage.write_record(into, record)
