@@ -25,7 +25,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.data.restore import plan
 from sturdis.data.restore.fetching import ProgressCallback
-from sturdis.data.restore.queues import choice, events, exports, missing, stream
+from sturdis.data.restore.queues import choice, events, export_parts, exports, missing, stream
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
 from sturdis.data.restore.queues.replay import TempServerFactory
 from sturdis.errors import ArchiveError
@@ -128,7 +128,11 @@ def recover_from_export(
 ) -> list[QueueRestoreOutcome]:
     """Write the exported jobs that are missing from the server and not known to have run."""
     return exports.export_lost_jobs(
-        store, parts=[exports.ExportPart(record, chosen)], link=link, path=path, options=options
+        store,
+        parts=[export_parts.ExportPart(record, chosen)],
+        link=link,
+        path=path,
+        options=options,
     )
 
 

@@ -448,7 +448,7 @@ RENAMED_METHODS = {
         }
     },
     "data.restore.queues.events": {"QueueEventLog": {"last": "get_last_event"}},
-    "data.restore.queues.exports": {"ExportPart": {"restores": "get_queues_to_restore"}},
+    "data.restore.queues.export_parts": {"ExportPart": {"restores": "get_queues_to_restore"}},
     "data.restore.queues.history": {
         "QueueReplayState": {
             "begin": "load_export",

@@ -33,7 +33,7 @@ from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues import selection
-from sturdis.data.restore.queues.exports import ExportPart
+from sturdis.data.restore.queues.export_parts import ExportPart
 from sturdis.data.restore.queues.outcomes import UnrestoredDeletion
 from sturdis.data.restore.queues.selection import DeletionCandidate, DeletionSelection
 from sturdis.errors import ArchiveError, UsageError

@@ -13,7 +13,7 @@ from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues import exports
 from sturdis.data.restore.queues.choice import ExportDeletionFinder
-from sturdis.data.restore.queues.exports import ExportPart
+from sturdis.data.restore.queues.export_parts import ExportPart
 from sturdis.data.restore.queues.missing import (
     RUN_STATUS_BY_STATE,
     LossInterval,

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from sturdis.data.archive.layout import format_time_ms
-from sturdis.data.restore.queues.exports import ExportPart
+from sturdis.data.restore.queues.export_parts import ExportPart
 from sturdis.errors import ArchiveError
 from sturdis.text import units
 

@@ -1,0 +1,89 @@
+"""The files of an export-mode backup that a restore reads, and the jobs seen in newer ones."""
+
+import sqlite3
+from collections.abc import Collection, Sequence
+
+from msgspec import Struct
+
+from sturdis.access.bullmq import rules
+from sturdis.access.bullmq.export_format import (
+    JobLine,
+    SchedulerLine,
+    to_bytes,
+)
+from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
+from sturdis.data.archive.exports.settled import SettledJobs
+from sturdis.data.archive.stores.store import Store
+from sturdis.model.bullmq.queues import Queue
+
+
+class ExportPart(Struct, frozen=True):
+    """A saved deletion or export, and the queues to restore from it."""
+
+    record: ExportRecord
+    queues: Sequence[ExportQueueState]
+    following: ExportRecord | None = None
+    """The next export, or None for a saved deletion. Jobs that appear in it were not lost."""
+    store: Store | None = None
+    """Temporary storage for the file, if the backup has not recorded the deletion yet."""
+    is_named: bool = False
+    """Whether the user selected this part, which also restores jobs missing for no known reason."""
+    undone: frozenset[Queue] = frozenset()
+    """Queues that these jobs were previously restored to."""
+    reopened: Collection[Queue] = ()
+    """The queues in `undone` whose orphans were not restored."""
+    settled: Sequence[SettledJobs] = ()
+    """The jobs that were previously restored, in queues that still lack others."""
+
+    @property
+    def base_ms(self) -> int:
+        """The time of the last export before the jobs were lost."""
+        return self.record.accident.base_ms if self.record.accident else self.record.time_ms
+
+    @property
+    def known_flushes(self) -> int:
+        """A lower bound for the server's flush count when the loss was noticed."""
+        deletion = self.record.accident
+        if deletion is None:
+            return (self.record.flushes or 0) + 1
+        return self.record.flushes or int(deletion.kind == "flush")  # 0.6.0 stored no count
+
+    def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
+        """Return the queues to restore from this part. Other queues' jobs are only counted."""
+        deletion = self.record.accident
+        if deletion and not policy.removed:
+            # The application removed these jobs one by one.
+            if deletion.kind == "remove":
+                return set()
+            # There is no evidence that these jobs were deleted, and the user did not select them.
+            if not deletion.kind and not self.is_named:
+                return set()
+        return {state.name for state in self.queues}
+
+
+class SeenJobs:
+    """A disk-backed set of the jobs seen in newer exports."""
+
+    SCHEMA = "CREATE TABLE seen (job BLOB PRIMARY KEY) WITHOUT ROWID;"
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self._is_empty = True
+
+    def add(self, line: JobLine | SchedulerLine) -> bool:
+        """Record a job or scheduler, and return whether it is new."""
+        self._is_empty = False
+        query = "INSERT OR IGNORE INTO seen VALUES (?)"
+        return bool(self._database.execute(query, (self._make_key(line),)).rowcount)
+
+    def has(self, line: JobLine | SchedulerLine) -> bool:
+        """Return whether a job or scheduler is recorded."""
+        if self._is_empty:
+            return False
+        query = "SELECT 1 FROM seen WHERE job = ?"
+        return self._database.execute(query, (self._make_key(line),)).fetchone() is not None
+
+    @staticmethod
+    def _make_key(line: JobLine | SchedulerLine) -> bytes:
+        timestamp = line.fields["timestamp"] if isinstance(line, JobLine) else ""
+        return to_bytes(f"{line.db}:{line.prefix}:{line.queue}:{line.id}@{timestamp}")
