@@ -169,3 +169,15 @@ def test_without_any_fact_every_check_is_unknown():
     report = checks.check(Spec(), facts)
     assert {result.verdict for result in report.findings} == {Verdict.UNKNOWN}
     assert all(result.seen == result.seen.strip() != "" and result.do for result in report.findings)
+
+
+@pytest.mark.parametrize("has_password", [False, True])
+@pytest.mark.parametrize("mode", ["no", "yes"])
+def test_rejected_connections_name_protected_mode_if_it_applies(has_password, mode):
+    facts = replace(
+        with_info(rejected_connections=3),
+        config=CONFIG | {"protected-mode": mode},
+        password_required=has_password,
+    )
+    is_named = "protected mode" in get_check_finding(facts, "clients").seen
+    assert is_named == (mode == "yes" and not has_password)

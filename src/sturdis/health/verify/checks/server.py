@@ -1,7 +1,7 @@
 """Checks for the server's version, known bugs, settings and connection capacity."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from sturdis.health.verify.checks.advice import (
     introduce_steps,
@@ -289,6 +289,11 @@ def _is_omitted_by_provider(facts: ServerFacts, field: str) -> bool:
     return is_expected and field not in facts.info_or_empty
 
 
+def _may_reject_remote_clients(facts: ServerFacts) -> bool:
+    is_protected = isinstance(facts.config, Mapping) and facts.config.get("protected-mode") == "yes"
+    return is_protected and facts.password_required is False
+
+
 def _check_clients(_spec: Spec, facts: ServerFacts) -> CheckResult:
     connected = get_info_int(facts, "connected_clients")
     maxclients = get_info_int(facts, "max_clients" if is_dragonfly(facts) else "maxclients")
@@ -301,6 +306,8 @@ def _check_clients(_spec: Spec, facts: ServerFacts) -> CheckResult:
     elif not is_dragonfly(facts):  # Dragonfly reports -1
         rejected = get_info_int(facts, "rejected_connections")
         summary += f". {pluralize(rejected, 'connection was', 'connections were')} rejected"
+    if rejected and _may_reject_remote_clients(facts):
+        summary += ", either at this limit or by protected mode"
     advice = collect_steps(
         make_step(
             "find out which clients hold the connections, and share connections where you can",
