@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from sturdis.data.archive.downtime import MAX_RESTART_SECONDS, MAX_STOP_SECONDS, Downtime
+from sturdis.data.archive.downtime import MAX_RESTART_SECONDS, MAX_UNSEEN_SECONDS, Downtime
 
 
 def build_failure(cause):
@@ -18,7 +18,7 @@ def test_restart_is_assumed_only_if_the_old_process_ran_briefly(seed):
     rng = random.Random(seed)  # noqa: S311  a seed
     verdicts = set()
     for _trial in range(200):
-        stopped_at = rng.uniform(0, 3 * MAX_STOP_SECONDS)
+        stopped_at = rng.uniform(0, 3 * MAX_UNSEEN_SECONDS)
         started_at = stopped_at + rng.uniform(0, 2 * MAX_RESTART_SECONDS)
         healed_at = rng.choice([0, rng.uniform(0, MAX_RESTART_SECONDS)])
         downtime = Downtime("old", 0)
@@ -32,12 +32,20 @@ def test_restart_is_assumed_only_if_the_old_process_ran_briefly(seed):
         is_restart = downtime.was_only_restart("new")
         verdicts.add(is_restart)
         if is_restart:
-            assert stopped_at <= MAX_STOP_SECONDS
+            assert stopped_at <= MAX_UNSEEN_SECONDS
             assert started_at < MAX_RESTART_SECONDS
         else:
-            is_late = max(healed_at, stopped_at) > MAX_STOP_SECONDS - 0.5
+            is_late = max(healed_at, stopped_at) > MAX_UNSEEN_SECONDS - 0.5
             assert is_late or now >= MAX_RESTART_SECONDS
     assert verdicts == {False, True}
+
+
+def test_new_server_can_run_jobs_during_a_network_cut():
+    downtime = Downtime("old", 0)
+    downtime.record_failure(build_failure(ConnectionRefusedError()), 1)
+    downtime.record_failure(build_failure(TimeoutError()), 5)
+    downtime.record_answer("new", 2 + MAX_UNSEEN_SECONDS)
+    assert not downtime.was_only_restart("new")
 
 
 @pytest.mark.parametrize("first", ["old", "between"])

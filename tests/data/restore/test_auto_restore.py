@@ -71,7 +71,7 @@ def test_restores_after_an_outage_behind_a_load_balancer(backup_env, package):
         with backup_env.backup("--auto-restore"):
             backup_env.await_current()
             with proxy.cut():
-                until = time.monotonic() + downtime.MAX_STOP_SECONDS + 1
+                until = time.monotonic() + downtime.MAX_UNSEEN_SECONDS + 1
                 backup_env.come_back()
                 wait_until(lambda: time.monotonic() > until, "the outage is not a quick restart")
             result = backup_env.await_result()

@@ -99,6 +99,10 @@ def encode_command(command: Command) -> bytes:
         return pack(tuple(to_bytes(arg) if isinstance(arg, str) else arg for arg in command))
 
 
+class ClosedByServerError(ConnectionError):
+    """The cause of `target.lost` if the server ended the connection, as opposed to a reset."""
+
+
 class RedisConnection(AbstractContextManager["RedisConnection"]):
     """A Redis connection that is opened on construction. Not thread-safe.
 
@@ -328,7 +332,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
             self._active_socket.begin_reply()
             while self._unread > 0:
                 if not (count := self._active_socket.recv_into(self._buffer)):
-                    raise ConnectionError("the server closed the connection")
+                    raise ClosedByServerError("the server closed the connection")
                 self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]
                 replies += iter(self._reader.gets, INCOMPLETE)
                 if self._unread != len(commands) - len(replies):
@@ -396,7 +400,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         while (reply := self._reader.gets()) is INCOMPLETE:
             count = self._active_socket.recv_into(self._buffer)
             if not count:
-                raise ConnectionError("the server closed the connection")
+                raise ClosedByServerError("the server closed the connection")
             self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]  # takes any buffer
         self._has_replied = True
         self._unread -= 1

@@ -3,8 +3,8 @@
 import math
 from collections.abc import Hashable
 
-MAX_STOP_SECONDS = 5.0
-"""How soon after a connection ends there must be evidence that the server has stopped."""
+MAX_UNSEEN_SECONDS = 5.0
+"""How long the old server, and then the new one, may have been running without a connection."""
 
 MAX_RESTART_SECONDS = 60.0
 """The longest outage that counts as a restart. A longer one can hide another server process."""
@@ -24,28 +24,32 @@ class Downtime:
     def __init__(self, process: Hashable, since: float) -> None:
         self._process = process
         self._since = since
-        self._refused_at = math.inf
+        self._first_refused_at = math.inf
+        self._last_refused_at = since
         self._has_ended = False
         self._successor: Hashable = None
 
     def record_failure(self, error: Exception, now: float) -> None:
         """Record a failed attempt to connect."""
         if isinstance(error.__cause__, ConnectionRefusedError | FileNotFoundError):
-            self._refused_at = min(self._refused_at, now)
+            self._first_refused_at = min(self._first_refused_at, now)
+            self._last_refused_at = now
 
     def record_pause(self, process: Hashable, now: float) -> None:
         """Record that a process accepts no writes, because it is shutting down."""
-        if process == self._process and now - self._since <= MAX_STOP_SECONDS:
-            self._since = now
+        if process == self._process and now - self._since <= MAX_UNSEEN_SECONDS:
+            self._since = self._last_refused_at = now
 
     def record_answer(self, process: Hashable, now: float) -> None:
         """Record that a server process has answered. Only the first answer counts."""
         if self._has_ended:
             return
         self._has_ended = True
-        stopped_soon = min(self._refused_at, now) - self._since <= MAX_STOP_SECONDS
+        old_seconds = min(self._first_refused_at, now) - self._since
+        new_seconds = now - self._last_refused_at
+        was_seen = max(old_seconds, new_seconds) <= MAX_UNSEEN_SECONDS
         is_short = now - self._since < MAX_RESTART_SECONDS
-        if process != self._process and stopped_soon and is_short:
+        if process != self._process and was_seen and is_short:
             self._successor = process
 
     def was_only_restart(self, process: Hashable) -> bool:

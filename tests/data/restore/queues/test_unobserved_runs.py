@@ -7,10 +7,13 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from sturdis.data.archive import downtime
+from sturdis.access.local import clock
+from sturdis.data.archive import downtime, segments
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stream.writer import link_guard
+from sturdis.data.archive.stream.writer.replicas import SourceSelector
 from sturdis.errors import OK, UNDETERMINED
+from sturdis.model.address import Address
 from tests.support.archives import archiving
 from tests.support.backup_sites import (
     ExportsEnv,
@@ -19,10 +22,10 @@ from tests.support.backup_sites import (
     build_add_script,
     build_finish_script,
 )
-from tests.support.bad_links import CuttableProxy
+from tests.support.bad_links import CuttableProxy, FaultyProxy
 from tests.support.journals import JournalBackup
 from tests.support.running import STURDIS, sturdis
-from tests.support.servers import TcpProxy, wait_until
+from tests.support.servers import LOOPBACK, TcpProxy, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -112,7 +115,8 @@ def test_backup_that_was_behind_does_not_rule_out_runs_before_a_restart(backup_e
 def backing_up_through(backup_env, port):
     """Run a backup process that connects to another port. Yield a wait for its next snapshot."""
     if isinstance(backup_env, StreamEnv):
-        with archiving(port, backup_env.store) as archiver:
+        source = SourceSelector(lambda: Address(LOOPBACK, port), has_sentinels=False)
+        with archiving(port, backup_env.store, source=source) as archiver:
             archiver.next(InSync)
             yield lambda: archiver.next(InSync)
     else:
@@ -124,7 +128,7 @@ def backing_up_through(backup_env, port):
 
 
 def outlast_restart():
-    until = time.monotonic() + downtime.MAX_STOP_SECONDS + 1
+    until = time.monotonic() + downtime.MAX_UNSEEN_SECONDS + 1
     wait_until(lambda: time.monotonic() > until, "the outage is too long for a quick restart")
 
 
@@ -156,6 +160,36 @@ def test_server_that_refused_connections_ran_no_jobs(backup_env):
         await_snapshot()
         assert backup_env.restore("--queue", "mails")["may_have_run"] == []
     assert backup_env.server.call("LLEN", "bull:mails:wait") == 5
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+def test_gap_begins_when_the_server_stops_responding(backup_env):
+    backup_env.plant("mails", 5)
+    with (
+        FaultyProxy(backup_env.server.port, times=1000) as proxy,
+        backing_up_through(backup_env, proxy.port),
+    ):
+        proxy.fault = "silent"
+        cut_ms = clock.now_ms()
+        outlast_restart()
+    (chain,) = segments.load_chains(backup_env.store)
+    assert segments.read_end_position(backup_env.store, chain).time_ms < cut_ms + 1000
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_waiting_on_a_dead_connection_does_not_rule_out_runs(backup_env):
+    backup_env.app(build_add_script("mails", 5))
+    with (
+        FaultyProxy(backup_env.server.port, times=1000) as proxy,
+        backing_up_through(backup_env, proxy.port) as await_snapshot,
+    ):
+        proxy.fault = "silent"
+        backup_env.app(build_finish_script("mails", 2))
+        outlast_restart()
+        backup_env.restart()
+        proxy.fault = ""
+        await_snapshot()
+        assert len(backup_env.restore("--queue", "mails")["may_have_run"]) == 5
 
 
 class ProxyWithoutStatistics(TcpProxy):

@@ -23,7 +23,7 @@ from sturdis.access.connect import failover
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import RefusedError, info
+from sturdis.access.redis.client import ClosedByServerError, RefusedError, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import notices
 from sturdis.data.archive.downtime import Downtime
@@ -40,7 +40,7 @@ from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS, Segme
 from sturdis.data.archive.exports.live import read_counters, read_run_ids
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.stores.store import Store
-from sturdis.errors import SturdisError
+from sturdis.errors import SturdisError, TargetError
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.facts import Unavailable
@@ -147,8 +147,10 @@ class JournalRecorder:
         """Whether the server has restarted or failed over since the last read."""
         self._current_at = float("-inf")
         """The monotonic time up to which all events have been read."""
+        self._confirmed_at = self._current_at
+        """Like `_current_at`, but without a wait that may have been on a dead connection."""
         self._failing_since: float | None = None
-        self._downtime = Downtime(self._run_ids, self._current_at)
+        self._downtime = Downtime(self._run_ids, self._confirmed_at)
 
     def start(self, previous: ExportRecord | None, after_ms: int) -> SegmentUploader:
         """Resume recording from the end of the `previous` change log, unless already running.
@@ -331,8 +333,8 @@ class JournalRecorder:
             self._notify(notices.BackupInterrupted("the queues' events are not being read", why))
         if self._failing_since is None:
             self._failing_since = now
-            waited_until = self._current_at + self.pace.look_seconds  # for events that never came
-            self._downtime = Downtime(self._run_ids, min(now, waited_until))
+            self._current_at = self._confirmed_at
+            self._downtime = Downtime(self._run_ids, self._confirmed_at)
         self._downtime.record_failure(error, now)
         self._census.reset_restore_marks()
         self._finish_sync(self._syncs_requested, None)
@@ -354,6 +356,7 @@ class JournalRecorder:
             is_poll_due = is_syncing or time.monotonic() - polled_at >= self.pace.look_seconds
             if is_poll_due and not is_last:
                 is_read_due |= self._poll(masters, had_events=had_events)
+                self._confirmed_at = self._current_at
                 polled_at = time.monotonic()
                 had_events = False
             started_at = time.monotonic()
@@ -390,9 +393,16 @@ class JournalRecorder:
     def _wait(self, masters: Masters, until: float) -> bool:
         """Wait for an event, and return whether a read is due."""
         started_at = time.monotonic()
-        has_events = self._waiter.wait(self._follower, masters, until - started_at)
-        was_suspended = time.monotonic() > max(started_at, until) + MAX_READ_GAP_SECONDS
-        if not was_suspended:
+        suspended_at = max(started_at, until) + MAX_READ_GAP_SECONDS
+        try:
+            has_events = self._waiter.wait(self._follower, masters, until - started_at)
+        except TargetError as error:
+            # Any event would have arrived before an orderly close.
+            is_closed = isinstance(error.__cause__, ClosedByServerError)
+            if is_closed and time.monotonic() <= suspended_at:
+                self._confirmed_at = time.monotonic()
+            raise
+        if time.monotonic() <= suspended_at:
             self._current_at = time.monotonic()
         return has_events
 
@@ -425,7 +435,7 @@ class JournalRecorder:
             changed.update(batch.queue for batch in batches)
             self._backlogged = {batch.queue for batch in batches if batch.has_more}
             if not self._backlogged:
-                self._current_at = started_at
+                self._confirmed_at = self._current_at = started_at
                 break
             if started_at > deadline:
                 return True

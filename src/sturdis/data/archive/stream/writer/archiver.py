@@ -4,6 +4,7 @@ The stream is stored in segments. A chain is a full resync with the segments aft
 marker is an empty segment that keeps other archivers from extending it.
 """
 
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -182,6 +183,8 @@ class Archiver(ArchiverState):
         logger.debug("retrying replication after %s", error)
         if error.code == "archive.store":  # the server may have come back in the meantime
             self.downtime = None
+        elif self.downtime and error.address == self.address:
+            self.downtime.record_failure(error, time.monotonic())
         if error.code == "archive.no_room":
             self._report_low_memory(error)
             return pause

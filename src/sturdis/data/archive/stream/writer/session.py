@@ -134,7 +134,8 @@ class ReplicationSession(ReplicationHandshake):
         """Replicate until disconnected or stopped, then upload any remaining data."""
         archiver = self._archiver
         segments.require_readable(archiver.store)  # check first, to avoid a needless fork
-        with self._connect() as server:
+        with ReplicationConnection(archiver.address, self._stop) as server:
+            self._record_contact(server)
             # With --max-loss, the server refuses all writes until the backup attaches. So unless
             # it can evict keys, attaching is never worse than waiting.
             is_bounded = archiver.most_behind < math.inf
@@ -164,26 +165,17 @@ class ReplicationSession(ReplicationHandshake):
                 finally:
                     self.has_begun |= link_guard.is_shutting_down(self._guard.info)
 
-    def _connect(self) -> ReplicationConnection:
-        """Connect to the server, and record what that shows about its downtime."""
-        archiver = self._archiver
-        downtime = archiver.downtime
-        try:
-            server = ReplicationConnection(archiver.address, self._stop)
-        except TargetError as error:
-            if downtime and not archiver.source:  # a replica's refusal says nothing of its master
-                downtime.record_failure(error, time.monotonic())
-            raise
-        if downtime and link_guard.is_shutting_down(server.info):  # writes are paused meanwhile
-            downtime.record_pause(self._get_master_run_id(server), time.monotonic())
-        elif downtime:
-            downtime.record_answer(self._get_master_run_id(server), time.monotonic())
-        return server
+    def _record_contact(self, server: ReplicationConnection) -> None:
+        if downtime := self._archiver.downtime:
+            is_paused = link_guard.is_shutting_down(server.info)
+            record = downtime.record_pause if is_paused else downtime.record_answer
+            record(self._get_master_run_id(server), time.monotonic())
 
     def _replicate(self, server: ReplicationConnection) -> None:
         archiver = self._archiver
         self.position, is_full_resync = self._synchronize(server)
         self.has_begun = True
+        archiver.downtime = None
         self._chain_watch.require_snapshot()
         archiver.warn_of_stale_snapshot(was_written=server.has_saved_snapshot)
         archiver.publish_schedule(self.position.chain)
@@ -477,15 +469,18 @@ class ReplicationSession(ReplicationHandshake):
     def _flush(self, pending: ReplicationBuffer) -> None:
         """Upload the remaining data after a disconnect, since the server may be gone.
 
-        A final empty segment records that the server was idle up to this point, unless the
-        connection had stopped responding.
+        A final empty segment records that the server was idle up to this point, unless it had
+        stopped responding.
 
         Raises:
             ArchiveError: `archive.store`, when stopped while the store is unreachable.
         """
         give_up_at = time.monotonic() + FLUSH_TIMEOUT_SECONDS
         idle_ms = self._archiver.now_ms() - self._end_position.time_ms
-        is_idle = idle_ms > self._archiver.every * 1000 and not self.went_silent
+        can_be_polled = bool(self._guard.info)
+        has_kept_up = self._guard.has_kept_up(pending.start + len(pending))
+        is_silent = self.went_silent or (can_be_polled and not has_kept_up)
+        is_idle = idle_ms > self._archiver.every * 1000 and not is_silent
         while self._upload is not None or pending.has_data or is_idle:
             if self._upload is None:
                 is_idle = False
