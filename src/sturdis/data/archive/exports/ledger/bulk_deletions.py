@@ -175,7 +175,7 @@ def _wait_for_archiver(
     """Replay the change log, and return whether it caught up with the server."""
     names = _replay_new_segments(store, table)
     compared_ms = clock.now_ms()
-    states = _read_queue_states(table, server)
+    states = _read_queue_states(table.entries, server)
     last_ms = segments.parse_timestamp(max(names, default=""))
     last_ms = last_ms or (table.base.time_ms if table.base.is_journaled else 0)
     is_running = (
@@ -206,13 +206,19 @@ def _refresh_from_server(
     store: Store, table: JobTable, server: PairedServer, coverage: BackupCoverage
 ) -> tuple[Mapping[Queue, ExportQueueState], BackupCoverage]:
     """Update a job table from the server. Return the queue states and updated coverage."""
-    states = _read_queue_states(table, server)
+    states = _read_queue_states(table.entries, server)
     journal_step = table.step
     for name, entry in table.entries.items():
         if not entry.is_bull:
             _catch_up(table, entry, server, states.get(name))
     repeat_losses.add_restored_jobs(store, table, states)
+    # A queue that was lost and then restored may be in neither the export nor the change log.
+    lost = {name for loss in table.base.losses for name in {*loss.queues} - loss.restored_queues}
+    states |= _read_queue_states(
+        lost - table.entries.keys() if server.pairing.is_source else (), server
+    )
     repeat_losses.add_marked_jobs(store, table, states, server, end=None)
+    states = {name: state for name, state in states.items() if name in table.entries}
     repeat_losses.add_requeued_jobs(table, server, coverage.compared_ms)
     lags = {queue_lag.queue: queue_lag for queue_lag in coverage.lags}
     evictions = live.read_counters(server.masters).evictions_since(table.base.counters)
@@ -321,9 +327,11 @@ def _catch_up(
         )
 
 
-def _read_queue_states(table: JobTable, server: PairedServer) -> dict[Queue, ExportQueueState]:
+def _read_queue_states(
+    names: Iterable[Queue], server: PairedServer
+) -> dict[Queue, ExportQueueState]:
     states = {}
-    for name in table.entries:
+    for name in names:
         with server.select(name) as (link, queue):
             for state in live.read_states(
                 link, [queue], server.masters.get_master_name(queue)

@@ -296,6 +296,7 @@ def _diagnose_unfinished_job(
         is_removed=row.is_removed,
     )
     cause, may_have_run = verdicts.diagnose_missing_job(absence, entry.gaps)
+    may_have_run |= entry.may_have_lost_events and absence.is_due
     if cause in ("reset", "rollback"):
         side = _compare_to_cutoff(row, job, entry)
         # The job survived the restart, so the application has since run or removed it.

@@ -31,7 +31,7 @@ from sturdis.data.archive.exports.ledger import identity, parents, unread
 from sturdis.data.archive.exports.ledger.identity import IdOwner, StateBeforeGap
 from sturdis.data.archive.exports.ledger.queue_entry import HeldJob, QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap
-from sturdis.data.archive.exports.records import ExportRecord
+from sturdis.data.archive.exports.records import ExportRecord, ServerCounters
 from sturdis.data.archive.losses import get_original_id, get_scheduler_prefix
 from sturdis.data.archive.rollbacks import MAX_KEY_COUNT_AGE_MS
 from sturdis.model import formats
@@ -245,6 +245,12 @@ class JobTable:
                 self.lag_ms = max(
                     self.lag_ms, segment.time_ms - event_sort_key(block.changes[0].event)[0]
                 )
+
+    def count_unexplained_removals(self, now: ServerCounters) -> int | None:
+        """Return the list removals since the export that no finished job explains, if known."""
+        removals = now.removals_since(self.base.counters)
+        ends = sum(entry.ends for entry in self.entries.values())  # each takes one LREM
+        return None if removals is None else max(0, removals - ends)
 
     def record_gap(
         self, entry: QueueEntry, kind: str, time_ms: int, *, is_blind: bool = True, pace: int = 0

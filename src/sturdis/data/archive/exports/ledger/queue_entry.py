@@ -75,6 +75,8 @@ class QueueEntry:
     """The number of jobs that finished in each recent read with worker activity."""
     pace: int = 0
     """The maximum number of jobs that could finish by the next read, including all new jobs."""
+    may_have_lost_events: bool = False
+    """Whether restored jobs can have run before an unobserved obliterate erased their events."""
     has_marks: bool = False
     """Whether any jobs have been restored to this queue."""
     cutoff: SnapshotCutoff | None = None

@@ -371,9 +371,7 @@ def _collect_server_evidence(
     after = later.counters
     has_restarted = table.restart is not None
     flushes = after.flushes_since(before)
-    removals = after.removals_since(before)
-    ends = sum(entry.ends for entry in table.entries.values())  # each takes one LREM
-    unexplained = None if removals is None else max(0, removals - ends)
+    unexplained = table.count_unexplained_removals(after)
     logger.debug("since the last export: restarted=%s flushes=%s", has_restarted, flushes)
 
     # A flush or restart affects every queue in a database on one master.

@@ -30,7 +30,7 @@ from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.restored_jobs import RestoredJob
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.orphans import OrphanIndex, find_next_export
-from sturdis.data.archive.exports.records import ExportQueueState, RecordedLoss
+from sturdis.data.archive.exports.records import ExportQueueState, RecordedLoss, ServerCounters
 from sturdis.data.archive.exports.settled import get_settled_jobs
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
@@ -146,9 +146,24 @@ def _find_jobs_lost_again(
         if any(gap.queue == name for gap in gaps):
             return lost_ids
         drained = restored_jobs.find_drained_jobs(conn, queue, jobs)
-        if drained and _has_events_since(conn, queue, _read_last_event(store, loss, name)):
+        last_event = _read_last_event(store, loss, name) if drained else ""
+        if drained and _has_events_since(conn, queue, last_event):
             lost_ids |= drained
+            # Without an older event, a new stream looks the same as one that is complete.
+            if not last_event and _may_have_missed_runs(store, table, loss, counters):
+                table.get_entry(name).may_have_lost_events = True
     return lost_ids
+
+
+def _may_have_missed_runs(
+    store: Store, table: JobTable, loss: RecordedLoss, now: ServerCounters
+) -> bool:
+    """Return whether any job can have finished since a loss without being in the table."""
+    first = find_next_export(store, storage.read_loss_record(store, loss))
+    if first is None or first.run_ids != now.run_ids or now.was_reset_since(first.counters):
+        return True
+    earlier_removals = table.base.counters.removals_since(first.counters)
+    return earlier_removals != 0 or table.count_unexplained_removals(now) != 0
 
 
 def _find_emptied_jobs(
