@@ -13,6 +13,7 @@ from sturdis.access.bullmq import restore_file as export_reader
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore.plan import JobRestorePlan
+from sturdis.access.bullmq.rules import RESTORABLE_DECISIONS
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import signals
 from sturdis.access.local.temporary import temporary_folder
@@ -119,7 +120,7 @@ def recover(
             left_out=excluded_losses,
             loss=loss,
         )
-        status = _choose_exit_code(recovery, again=options.again, dry_run=dry_run)
+        status = _choose_exit_code(recovery, loss, dry_run=dry_run)
         if recovery.outcomes and server:
             origin = _add_receipt(output, origin, request.store, server)
             result = restore_jobs.perform_restore(
@@ -162,11 +163,17 @@ def recover(
     }
 
 
-def _choose_exit_code(recovery: SearchResult, *, again: bool, dry_run: bool) -> int:
+def _choose_exit_code(recovery: SearchResult, loss: OpenLoss | None, *, dry_run: bool) -> int:
     # --to TIME covers all later bulk deletions, and an undecrypted part of the backup may hide one.
-    may_hide_loss = recovery.unopened and recovery.since_ms is not None
-    skips_lost_jobs = recovery.doubts.was_restored_here and not (again or dry_run)
-    return UNDETERMINED if may_hide_loss or skips_lost_jobs else OK
+    if recovery.unopened and recovery.since_ms is not None:
+        return UNDETERMINED
+    fates = {fate for outcome in recovery.outcomes for fate in +outcome.jobs}
+    if dry_run or "restored_before" not in fates:
+        return OK
+    # In any other case, the skipped jobs have run, or belong to a later loss.
+    is_open = loss is not None and not loss.is_quiet and fates.isdisjoint(RESTORABLE_DECISIONS)
+    is_withheld = any(outcome.has_withheld_jobs for outcome in recovery.outcomes)
+    return UNDETERMINED if is_open or is_withheld else OK
 
 
 def _add_receipt(
@@ -346,6 +353,11 @@ def _explain_doubt(outcome: QueueRestoreOutcome, doubts: RestoreDoubts) -> str:
     if doubts.other_targets:
         targets = units.format_list(sorted(doubts.other_targets), MAX_ITEMS_SHOWN)
         return f"jobs of this loss were restored to {targets} before"
+    if doubts.may_lack_receipt and doubts.may_be_wiped:
+        return (
+            "the server may have been flushed or restarted since this loss, so an earlier restore "
+            "may have left no record"
+        )
     if doubts.may_lack_receipt:
         return "an earlier restore of this loss may have left no record in the backup"
     return "this loss was restored before"

@@ -1,6 +1,6 @@
 """A restore does not repeat an earlier one, even if the server and the backup have no trace."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import pytest
 from msgspec.structs import replace
@@ -92,6 +92,37 @@ def test_flow_is_skipped_whole_and_a_scheduler_continues(backup_env):
     assert call("ZRANGE", "bull:parts:delayed", 0, -1) == (b"other",)
     assert call("EXISTS", "bull:parts:wait", "bull:reports:waiting-children") == 0
     assert call("ZCARD", "bull:mails:repeat") == backup_env.unfinished("mails") == 1
+
+
+def test_restore_succeeds_if_it_skips_none_of_the_jobs_that_were_restored_before(backup_env):
+    backup_env.app(build_add_script("mails", 5))
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    wipe(backup_env)
+    backup_env.restore("--loss", "all", "--again")
+    assert backup_env.restore("--all-queues")["restored_before"] == []
+    assert count_waiting_jobs(backup_env) == 5
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv, JournalEnv], indirect=True)
+@pytest.mark.parametrize("resumes", ["never", "first", "last"])
+@pytest.mark.parametrize("how", ["drain", "obliterate"])
+def test_restored_jobs_that_are_deleted_unobserved_are_lost_again(backup_env, how, resumes):
+    backup_env.app(build_add_script("mails", 5))
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", 2) + f"await queue('mails').{how}();")
+    if resumes == "first":
+        with backup_env.backed_up():
+            pass
+    if how == "obliterate":
+        assert backup_env.restore("--loss", "all", exit_code=UNDETERMINED)["jobs"] == 0
+    with backup_env.backed_up() if resumes == "last" else nullcontext():
+        report = backup_env.restore("--loss", "all")
+    assert count_waiting_jobs(backup_env) == (3 if how == "drain" else 5)
+    if how == "obliterate":
+        assert len(report["may_have_run"]) == 5
+        assert backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")
 
 
 def test_restore_to_another_server_does_not_withhold_the_jobs(backup_env):
@@ -195,9 +226,8 @@ def test_queue_is_paused_if_a_restore_without_a_receipt_can_have_been_erased(bac
 
 
 def test_flushes_up_to_the_loss_do_not_pause_the_queue(backup_env):
+    backup_env.server.call("FLUSHALL")
     with backup_env.backed_up():
-        pass
-    if not isinstance(backup_env, StreamEnv):  # the stream counts only flushes that it has
         backup_env.server.call("FLUSHALL")
     backup_env.plant("mails", 5)
     lose_everything(backup_env)

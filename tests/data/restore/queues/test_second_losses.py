@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from sturdis.data.archive import receipts
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.losses import RestoreMarkers, short_id
+from sturdis.errors import OK, UNDETERMINED
 from tests.support.backup_sites import ExportsEnv, JournalEnv, build_add_script, build_finish_script
 from tests.support.damaged_flows import requeue_orphans, undo_repair
 from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
@@ -102,7 +103,8 @@ def test_restored_jobs_that_are_deleted_before_the_next_export_stay_restorable(
     backup_env.export(backup_env.export())
     assert sum(jobs["mails"] for jobs, _is_uncertain in backup_env.losses()) == 4
     backup_env.server.call("FLUSHALL")
-    backup_env.restore_losses()
+    exit_code = UNDETERMINED if deletion == OBLITERATE else OK
+    backup_env.restore("--loss", "all", "--no-pause", exit_code=exit_code)
     if deletion == OBLITERATE:  # it deletes the events, so the restored jobs may have run
         assert list_waiting_jobs(backup_env) == [*skipped]
         backup_env.restore("--loss", "all", "--again", "--no-pause")

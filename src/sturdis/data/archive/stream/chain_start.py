@@ -19,6 +19,8 @@ class ChainStartRecord(SnapshotRecord, frozen=True):
     """The position up to which the server has an earlier server process's writes, if reported."""
     from_disk: bool | UnsetType = UNSET
     """Whether the server wrote this snapshot to its own disk."""
+    flushes: int | UnsetType = UNSET
+    """How often the server had been flushed, if at all and if known."""
     observed_stop: bool | UnsetType = UNSET
     """Whether the backup process saw the previous server stop, and this one was never flushed."""
 

@@ -72,6 +72,7 @@ class EarlierRestores:
         """
         # Version 0.6.0 writes no receipts, and a restart or a flush erases the markers.
         may_lack_markers = self.has_restarted_since(noticed_ms) or self._flushes > known_flushes
+        self.doubts.may_be_wiped |= may_lack_markers
         return may_lack_markers or self._is_read_only or self._has_unreadable_receipt
 
     def has_queue(self, queue: Queue) -> bool:
@@ -95,7 +96,6 @@ class EarlierRestores:
             return "none"
         self.doubts.queues.add(queue)
         if any(map(self._is_same_server, matches)):
-            self.doubts.was_restored_here = True
             return "here"
         # After a restart, this server cannot be recognized under another address.
         self.doubts.other_targets.update(receipt.target for receipt in matches)

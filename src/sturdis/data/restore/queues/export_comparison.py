@@ -287,6 +287,7 @@ class PartComparison:
         fate = rules.classify_missing_job(job_facts, self._options.policy)
         outcome = self._outcomes[name]
         outcome.record_job(job.id, fate)
+        outcome.has_withheld_jobs |= job_facts.was_restored and fate == "restored_before"
         if fate == "reused":
             outcome.added_again.append((job.id, job.fields["timestamp"], job.file))
         now_ms = self._events[name].evidence.now_ms
@@ -308,6 +309,7 @@ class PartComparison:
         outcome = self._outcomes[name]
         if not self._options.again and self._find_earlier_restore(name, job) == "here":
             outcome.record_job(job.id, "restored_before")
+            outcome.has_withheld_jobs = True
             return
         outcome.record_held_job(job.id, may_have_run=may_have_run)
         outcome.record_loss_time(self._part.base_ms)

@@ -81,6 +81,7 @@ class LostJobs:
         for loss in losses:
             fate = self.decide_outcome(loss)
             self.outcome.record_job(to_text(loss.job.id), fate)
+            self.outcome.has_withheld_jobs |= loss.was_restored and fate == "restored_before"
             if fate in rules.RESTORABLE_DECISIONS:
                 self.restored.append(loss)
                 if loss.job.state not in FINISHED_STATES:
@@ -155,6 +156,7 @@ class LostJobs:
             held_job = self.is_interrupted(loss) and rules.extract_deferred_job(line, loss.time_ms)
             if held_job and loss.was_held_job_restored:
                 self.outcome.record_job(held_job.id, "restored_before")
+                self.outcome.has_withheld_jobs = True
             elif held_job:
                 self.outcome.record_held_job(held_job.id, may_have_run=loss.may_have_run)
                 yield held_job

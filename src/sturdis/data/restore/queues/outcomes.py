@@ -95,6 +95,8 @@ class QueueRestoreOutcome(Struct):
     """BullMQ major version that determines the pause format, or 0 to not pause the queue."""
     jobs: Counter[str] = field(default_factory=Counter)
     """The number of jobs for each `rules.RestoreDecision`."""
+    has_withheld_jobs: bool = False
+    """Whether a job stays lost, because only a receipt shows that it was restored before."""
     has_repeats: bool = False
     """Whether any job is being restored for a second time."""
     examples: dict[str, list[str]] = field(default_factory=dict)
@@ -165,12 +167,12 @@ class RestoreDoubts(Struct):
     """Why an earlier restore may have let some of the lost jobs run."""
 
     queues: set[Queue] = field(default_factory=set)
-    was_restored_here: bool = False
-    """Whether a receipt shows that some of the jobs were restored to this server."""
     other_targets: set[str] = field(default_factory=set)
     """The other addresses to which some of the jobs were restored."""
     may_lack_receipt: bool = False
     """Whether there may have been a restore that left no readable receipt."""
+    may_be_wiped: bool = False
+    """Whether the server may have been flushed or restarted since the loss."""
 
 
 class SearchResult(Struct, frozen=True, kw_only=True):

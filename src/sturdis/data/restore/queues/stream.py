@@ -39,7 +39,6 @@ from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.data.archive.stream.loss import loss_detection, review, unrecorded
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex, scan
 from sturdis.data.archive.stream.loss.deletions import (
-    FLUSH_KINDS,
     DeletionDetector,
     DeletionEvent,
     group_traces,
@@ -203,18 +202,16 @@ class LostJobSearch:
         earlier = EarlierRestores(
             self._store, target, request.target, is_read_only=request.is_read_only
         )
+        chains = [span.chain for span in self._spans]
         if is_behind:
             unobserved_ms = clock.now_ms()
         else:
-            chains = [span.chain for span in self._spans]
             unobserved_ms = stream_doubts.find_last_unobserved_ms(self._store, chains)
-        events = (*self._selected_events, *self._skipped_events)
-        commands = (event for event in events if not isinstance(event, RestartEvent))
         stream_doubts.flag_restored_jobs(
             self.replay,
             earlier,
             self.gaps,
-            flush_times=[event.time_ms for event in commands if event.kind in FLUSH_KINDS],
+            count_flushes=cache(partial(stream_doubts.count_flushes, self._store, chains, earlier)),
             unobserved_ms=unobserved_ms,
             again=request.again,
         )

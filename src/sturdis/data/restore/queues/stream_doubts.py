@@ -11,6 +11,7 @@ from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.chain_start import read_start_record
+from sturdis.data.archive.stream.loss import flushes
 from sturdis.data.restore.plan import ChainGap
 from sturdis.data.restore.queues.earlier_restores import (
     EarlierRestore,
@@ -31,19 +32,28 @@ def find_last_unobserved_ms(store: Store, chains: Sequence[Chain]) -> int:
     return 0
 
 
+def count_flushes(store: Store, chains: Sequence[Chain], earlier: EarlierRestores) -> int:
+    """Return a lower bound for the server's flushes, without those in the gaps between chains."""
+    current = [chain for chain in chains if not earlier.has_restarted_since(chain.started_ms)]
+    if not current:
+        return 0
+    in_stream = sum(flushes.count_in_chain(store, chain) for chain in current)
+    return (read_start_record(store, current[0]).flushes or 0) + in_stream
+
+
 def flag_restored_jobs(
     replay: StreamReplay,
     earlier: EarlierRestores,
     gaps: Sequence[ChainGap],
     *,
-    flush_times: Sequence[int],
+    count_flushes: Callable[[], int],
     unobserved_ms: int,
     again: bool,
 ) -> None:
     """Flag the jobs that an earlier restore may have written without the backup recording it.
 
     The stream has every restore, except those in a gap that began at or before `unobserved_ms`.
-    `flush_times` has the flushes that are in the stream.
+    `count_flushes` returns how many of the server's flushes the backup knows of.
     """
     losses = [
         (queue, loss)
@@ -56,13 +66,11 @@ def flag_restored_jobs(
     earlier.load(min(loss.time_ms for _queue, loss in losses))
     gap_ends = {gap.since_ms: gap.until_ms for gap in gaps}
     open_gap_ms = gaps[-1].since_ms if gaps and gaps[-1].keys is None else None
-    recorded_flushes = sum(not earlier.has_restarted_since(time_ms) for time_ms in flush_times)
     for queue, loss in losses:
         noticed_ms = gap_ends.get(loss.time_ms, loss.time_ms)
-        # The loss may itself be a flush that the backup has not reached.
-        known_flushes = recorded_flushes + (loss.time_ms == open_gap_ms)
+        may_be_flush = loss.time_ms == open_gap_ms  # that the backup has not reached
         may_lack_receipt = unobserved_ms > loss.time_ms and earlier.may_lack_receipt(
-            noticed_ms, known_flushes
+            noticed_ms, count_flushes() + may_be_flush
         )
         if may_lack_receipt or earlier.has_queue(queue):
             find = partial(earlier.find, queue, may_lack_receipt=may_lack_receipt)
@@ -91,4 +99,5 @@ def clear_marked_jobs(replay: StreamReplay, target: RedisConnection, file: str) 
         if doubtful := [loss for loss in history.losses if loss.may_have_run]:
             marked = {*iter_marked_jobs(target, queue, file)}
             for loss in doubtful:
-                loss.may_have_run = (loss.job.id, as_int(loss.job.timestamp)) not in marked
+                if (loss.job.id, as_int(loss.job.timestamp)) in marked:
+                    loss.may_have_run = loss.was_restored = False

@@ -135,7 +135,7 @@ class ReplicationHandshake:
         ends = [chain.last for chain in chains if chain.snapshots]
         if ends and has_kept_running(server.info, start, ends[-1]):
             loaded_keys = None
-        increments, flushes = self._read_statistics(server) if existing_chains else (None, None)
+        increments, flushes = self._read_statistics(server)
         downtime = archiver.downtime
         is_restart = downtime and downtime.was_only_restart(self._get_master_run_id(server))
         inherited_offset = replies.get_int_field(server.info, "second_repl_offset") - 1
@@ -153,10 +153,11 @@ class ReplicationHandshake:
             address=successor.address,
             clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
             from_aof=rollbacks.has_replayed_aof(server.info) or UNSET,
-            increments=UNSET if increments is None else increments,
+            increments=UNSET if increments is None or not existing_chains else increments,
             loaded_keys=UNSET if loaded_keys is None else loaded_keys,
             inherited=inherited if inherited_offset >= 0 else UNSET,
             from_disk=server.has_saved_snapshot or UNSET,
+            flushes=flushes or UNSET,
             observed_stop=(is_restart and flushes == 0) or UNSET,
         )
         archiver.lease.confirm()
