@@ -2,7 +2,7 @@ import json
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 import pytest
 
@@ -33,9 +33,12 @@ def get_sentinel_findings(deployed: Deployment, verb: str, at: str) -> dict[str,
     return {finding["id"]: finding for finding in entries if finding["id"].startswith("sentinel.")}
 
 
+def freeze_member(deployed: Deployment, at: Address) -> AbstractContextManager[None]:
+    return freeze(get_int_field(deployed.info("server", deployed.with_password(at)), "process_id"))
+
+
 @contextmanager
-def freeze_member(deployed: Deployment, at: Address) -> Iterator[None]:
-    pid = get_int_field(deployed.info("server", deployed.with_password(at)), "process_id")
+def freeze(pid: int) -> Iterator[None]:
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -92,7 +95,9 @@ def test_reports_disconnected_sentinel(deployed):
 def test_isolated_sentinels_fail(deployed):
     first, second, last = deployed.sentinels.addresses
     ckquorum = ("SENTINEL", "CKQUORUM", deployed.sentinels.master_name)
-    with freeze_member(deployed, first), freeze_member(deployed, second):
+    # The supervisor would replace the frozen sentinels before a slow machine finishes the checks.
+    supervisor = deployed.up.process.pid
+    with freeze(supervisor), freeze_member(deployed, first), freeze_member(deployed, second):
         wait_until(
             lambda: "NOQUORUM" in deployed.call(*ckquorum, at=deployed.with_password(last)),
             "the last sentinel misses the others",
