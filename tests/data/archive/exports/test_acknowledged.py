@@ -7,6 +7,7 @@ import pytest
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive.exports import records
 from sturdis.data.archive.kinds import open_backup
+from sturdis.errors import UNDETERMINED
 from tests.support.backup_sites import ExportsEnv
 
 pytestmark = [
@@ -68,6 +69,7 @@ def test_reports_jobs_that_were_restored_and_lost_again(site, suffix):
     acknowledge_and_damage(site, suffix)
     site.server.call("FLUSHDB")
     (loss,) = list_live_losses(site)
-    assert len(site.restore("--loss", loss.short_id)["restored_before"]) == 20
+    report = site.restore("--loss", loss.short_id, exit_code=UNDETERMINED)
+    assert len(report["restored_before"]) == 20
     site.restore("--loss", loss.short_id, "--again")
     assert site.unfinished("mails") == 20

@@ -95,8 +95,6 @@ class QueueRestoreOutcome(Struct):
     """BullMQ major version that determines the pause format, or 0 to not pause the queue."""
     jobs: Counter[str] = field(default_factory=Counter)
     """The number of jobs for each `rules.RestoreDecision`."""
-    has_withheld_jobs: bool = False
-    """Whether a job stays lost, because only a receipt shows that it was restored before."""
     has_repeats: bool = False
     """Whether any job is being restored for a second time."""
     examples: dict[str, list[str]] = field(default_factory=dict)
@@ -124,6 +122,8 @@ class QueueRestoreOutcome(Struct):
     """In replication mode, whether the restore brings back the queue's own pause."""
     lost_period: range = range(0)
     """When the unfinished jobs to restore were lost. In export mode, the export before that."""
+    has_withheld_jobs: bool = False
+    """Whether a job stays lost, because only a receipt shows that it was restored before."""
 
     def needs_pause(self, options: QueueRestoreOptions) -> bool:
         """Return whether to add a pause that `queues resume --restored` will end."""
