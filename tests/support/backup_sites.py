@@ -4,11 +4,12 @@ import json
 import re
 import shutil
 import subprocess
+import time
 from contextlib import contextmanager
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.archive import run, segments
+from sturdis.data.archive import downtime, run, segments
 from sturdis.data.archive.exports import export_creation, inventory, storage
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
@@ -208,6 +209,11 @@ class JournalEnv(ExportsEnv):
         with self.backed_up():
             pass
         return super().prune()
+
+
+def outlast_restart():
+    until = time.monotonic() + downtime.MAX_UNSEEN_SECONDS + 1
+    wait_until(lambda: time.monotonic() > until, "the outage is too long for a quick restart")
 
 
 def build_add_script(name, number, options="{ removeOnComplete: true }"):

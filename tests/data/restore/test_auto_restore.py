@@ -1,19 +1,18 @@
 """`archive run --auto-restore` as a process of its own, with servers that really restart."""
 
-import time
 from contextlib import ExitStack
 
 import pytest
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import downtime, restores
+from sturdis.data.archive import restores
 from sturdis.data.archive.exports import inventory
 from sturdis.data.archive.kinds import open_backup
 from sturdis.model.auto_restore import AutoRestore
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.support.archives import SETTINGS
-from tests.support.backup_sites import build_add_script
+from tests.support.backup_sites import build_add_script, outlast_restart
 from tests.support.bad_links import CuttableProxy
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
@@ -71,9 +70,8 @@ def test_restores_after_an_outage_behind_a_load_balancer(backup_env, package):
         with backup_env.backup("--auto-restore"):
             backup_env.await_current()
             with proxy.cut():
-                until = time.monotonic() + downtime.MAX_UNSEEN_SECONDS + 1
                 backup_env.come_back()
-                wait_until(lambda: time.monotonic() > until, "the outage is not a quick restart")
+                outlast_restart()
             result = backup_env.await_result()
     assert (result["state"], result["jobs"]) == ("restored", JOBS + 5), result
     assert len(backup_env.waiting()) == JOBS

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import downtime, segments
+from sturdis.data.archive import segments
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stream.writer import link_guard
 from sturdis.data.archive.stream.writer.replicas import SourceSelector
@@ -21,6 +21,7 @@ from tests.support.backup_sites import (
     StreamEnv,
     build_add_script,
     build_finish_script,
+    outlast_restart,
 )
 from tests.support.bad_links import CuttableProxy, FaultyProxy
 from tests.support.journals import JournalBackup
@@ -125,11 +126,6 @@ def backing_up_through(backup_env, port):
             backup_env.plant("probe", 1)
             backup.await_change("1")
             yield lambda: wait_until(lambda: backup.newest().losses, "an export has the loss")
-
-
-def outlast_restart():
-    until = time.monotonic() + downtime.MAX_UNSEEN_SECONDS + 1
-    wait_until(lambda: time.monotonic() > until, "the outage is too long for a quick restart")
 
 
 @pytest.mark.parametrize("backup_env", [StreamEnv, JournalEnv], indirect=True)

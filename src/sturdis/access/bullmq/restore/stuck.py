@@ -134,7 +134,9 @@ def _select_child(
         if job.state == "completed" and job.detail == saved_result:
             return job
     if len(jobs) > 1 and parent.waited_ms:
-        jobs = [job for job in jobs if event_sort_key(job.event)[0] > parent.waited_ms]
+        jobs = [
+            job for job in jobs if rules.may_be_pending_child(parent, event_sort_key(job.event)[0])
+        ]
     # The parent's timestamp cannot decide, because the application's clock may be off.
     is_ambiguous = not parent.waited_ms and len({(job.state, job.detail) for job in jobs}) > 1
     if not jobs or is_ambiguous:
