@@ -6,8 +6,9 @@ import json
 import os
 import signal
 import socket
+import socketserver
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,7 @@ from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.facts import ScrapeFailure, ScrapeResult, Unavailable
 from tests.support import faults
+from tests.support.http_servers import serving
 from tests.support.examining import diagnose_target, get_finding, list_finding_ids
 from tests.support.faults import url_of
 from tests.support.running import error_code, run_local_server, sturdis
@@ -341,38 +343,39 @@ def test_connection_deadline_interrupts_a_pending_reply(tmp_path):
 
 
 @contextlib.contextmanager
+def serve_connections(respond: Callable[[socket.socket], None]) -> Iterator[int]:
+    # A thread that is left in `accept` can take the connections of a later test's listener.
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with contextlib.suppress(OSError):
+                respond(self.request)
+
+    with serving(socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler)) as server:
+        yield server.server_address[1]
+
+
+@contextlib.contextmanager
 def serve_endless_reply() -> Iterator[int]:
     """Listen, and answer everyone with a line that never ends, a byte at a time."""
     done = threading.Event()
 
-    def drip() -> None:
-        with contextlib.suppress(OSError):
-            conn, _peer = listener.accept()
-            with conn:
-                while not done.wait(0.1):
-                    conn.sendall(b"+")
+    def drip(conn: socket.socket) -> None:
+        while not done.wait(0.1):
+            conn.sendall(b"+")
 
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=drip, daemon=True).start()
-        yield listener.getsockname()[1]
+    with serve_connections(drip) as port:
+        yield port
         done.set()
 
 
-@contextlib.contextmanager
-def serve_fixed_reply(says: bytes) -> Iterator[int]:
+def serve_fixed_reply(says: bytes) -> contextlib.AbstractContextManager[int]:
     """Listen, and say the same to everyone."""
 
-    def speak() -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                conn, _peer = listener.accept()
-                with conn:
-                    conn.sendall(says)
-                    conn.recv(4096)
+    def speak(conn: socket.socket) -> None:
+        conn.sendall(says)
+        conn.recv(4096)
 
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=speak, daemon=True).start()
-        yield listener.getsockname()[1]
+    return serve_connections(speak)
 
 
 @pytest.mark.slow
