@@ -24,9 +24,9 @@ from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.facts import ScrapeFailure, ScrapeResult, Unavailable
 from tests.support import faults
-from tests.support.http_servers import serving
 from tests.support.examining import diagnose_target, get_finding, list_finding_ids
 from tests.support.faults import url_of
+from tests.support.http_servers import serving
 from tests.support.running import error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.verdicts import get_non_passing, get_verdicts, without_unavailable
