@@ -148,4 +148,19 @@ def record_replaced_jobs(
 
 def is_file_restored(link: RedisConnection, queue: Queue, file: str) -> bool:
     """Return whether a file is recorded as restored. Raises like `read_restore_markers`."""
-    return execute_pipeline(link, [("HEXISTS", queue.key(HISTORY_KEY), f"from@{file}")]) == [1]
+    return _has_field(link, queue, f"from@{file}")
+
+
+def record_obliterate(link: RedisConnection, queue: Queue, file: str) -> None:
+    """Record that a backup file's jobs were lost in an obliterate. Errors are ignored."""
+    with keyspace.using_database(link, queue.db):
+        _write_field(link, queue, f"obliterate@{file}", "backup")
+
+
+def has_obliterate(link: RedisConnection, queue: Queue, file: str) -> bool:
+    """Return whether `record_obliterate` was called. Raises like `read_restore_markers`."""
+    return _has_field(link, queue, f"obliterate@{file}")
+
+
+def _has_field(link: RedisConnection, queue: Queue, name: str) -> bool:
+    return execute_pipeline(link, [("HEXISTS", queue.key(HISTORY_KEY), name)]) == [1]

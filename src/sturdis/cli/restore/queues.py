@@ -346,19 +346,19 @@ def describe_outcomes(outcomes: Sequence[QueueRestoreOutcome]) -> Iterator[str]:
 
 def _explain_doubt(outcome: QueueRestoreOutcome, doubts: RestoreDoubts) -> str:
     """Return why some of a queue's jobs may have run."""
-    if outcome.queue not in doubts.queues:
+    if outcome.queue not in doubts.queues and not outcome.has_repeats:
         return (
             f"the queue's events {'were deleted with it' if outcome.was_deleted else 'have a gap'}"
         )
     if doubts.other_targets:
         targets = units.format_list(sorted(doubts.other_targets), MAX_ITEMS_SHOWN)
         return f"jobs of this loss were restored to {targets} before"
-    if doubts.may_lack_receipt and doubts.may_be_wiped:
+    if "wiped" in doubts.blind_spots:
         return (
             "the server may have been flushed or restarted since this loss, so an earlier restore "
             "may have left no record"
         )
-    if doubts.may_lack_receipt:
+    if doubts.blind_spots:
         return "an earlier restore of this loss may have left no record in the backup"
     return "this loss was restored before"
 

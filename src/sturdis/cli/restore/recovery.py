@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
 
 
+STAYS_OPEN_MESSAGE = "The loss stays open. Add --again to restore the jobs that may have run."
 SECOND_ROUND_MESSAGE = (
     "A job ID counter was evicted, so new jobs could overwrite older ones until this restore "
     "raised it. Searching the backup again for such jobs."
@@ -191,13 +192,16 @@ class QueueRestoreSession:
 
     def _suggest_acknowledging(self, loss: OpenLoss, result: RestoreOutput) -> None:
         """Say how to close a loss that stays open, so that its skipped jobs stay restorable."""
-        if self._output.json or self._opts.dry_run or loss.is_quiet or not loss.is_recorded:
+        if self._output.json or self._opts.dry_run or loss.is_quiet:
+            return
+        if not loss.is_recorded:  # it cannot be acknowledged yet
+            if result.status and result.values["restored_before"]:
+                self._output.text(
+                    screen.join_sections("", screen.wrap_paragraph(STAYS_OPEN_MESSAGE))
+                )
             return
         if result.values["restored_before"]:
-            purpose = (
-                "The loss stays open. Add --again to restore the jobs that may have run. "
-                "If you do not need them, acknowledge the loss:"
-            )
+            purpose = f"{STAYS_OPEN_MESSAGE} If you do not need them, acknowledge the loss:"
         elif result.has_reused_ids and not self._opts.new_ids:
             purpose = "If the status still lists the jobs that were added again, acknowledge them:"
         else:

@@ -19,7 +19,7 @@ from sturdis.errors import UsageError
 from sturdis.model import address, commands
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq import identity
-from sturdis.model.bullmq.changes import find_finished_jobs
+from sturdis.model.bullmq.changes import find_ends_without_add, find_finished_jobs
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
 from sturdis.model.bullmq.queues import Queue, parse_queue_name
@@ -110,6 +110,10 @@ class LostQueue(Struct, omit_defaults=True):
     """The lost parents that kept their hash, and lost their set of children."""
     has_only_orphans: bool = False
     """Whether nothing else is known to have happened to the queue in a gap."""
+    last_id: int = 0
+    """The queue's ID counter before the loss, which a restore brings back. 0 if unknown."""
+    event_before_deletion: EventId = ()
+    """Replaces `last_event` if the loss can have left the queue's events intact."""
 
     @property
     def jobs(self) -> int:
@@ -124,6 +128,12 @@ class LostQueue(Struct, omit_defaults=True):
     def is_stuck(self, job: bytes) -> bool:
         """Return whether a job is in `stuck_ids`, without building that set."""
         return job in self.orphans or job in self.childless
+
+    def is_missing(self, job: bytes, timestamp: int) -> bool:
+        """Return whether a job may be one of those that are still missing."""
+        if self.by_id.get(job) == timestamp or get_scheduler_prefix(job) in self.schedulers:
+            return True
+        return timestamp in self.by_timestamp and (job, timestamp) not in self.counted
 
     def add(self, job: bytes, timestamp: int, *, is_ordinary: bool = False) -> None:
         """Count a job as lost. `is_ordinary` means that no scheduler has created it."""
@@ -268,6 +278,8 @@ class EventStreamSummary(Struct, frozen=True):
     """Jobs added before the reference entry and processed after it."""
     was_cleaned: bool = False
     """Whether `clean` has removed jobs since the reference entry. Its event lists no job IDs."""
+    ended: frozenset[bytes] = frozenset()
+    """The result of `find_ends_without_add` for the events after the reference entry."""
 
 
 def summarize_events_since(
@@ -277,7 +289,7 @@ def summarize_events_since(
 
     `entries` must begin at or before `since`, or else with the stream's oldest entry.
     """
-    has_entry = False
+    has_entry = was_cleaned = False
     is_complete = is_untrimmed
     later_events = []
     for entry, fields in entries:
@@ -286,9 +298,13 @@ def summarize_events_since(
         if entry > since:
             kind = to_text(fields.get(b"event", b""))
             later_events.append(Event("-".join(map(str, entry)), kind, fields.get(b"jobId"), {}))
-    was_cleaned = any(event.kind == "cleaned" for event in later_events)
+            was_cleaned |= kind == "cleaned" and fields.get(b"count") != b"0"
     return EventStreamSummary(
-        has_entry, is_complete, find_finished_jobs(later_events if is_complete else ()), was_cleaned
+        has_entry=has_entry,
+        is_complete=is_complete,
+        ran=find_finished_jobs(later_events if is_complete else ()),
+        was_cleaned=was_cleaned,
+        ended=find_ends_without_add(later_events),
     )
 
 

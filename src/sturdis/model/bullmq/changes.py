@@ -94,6 +94,24 @@ def get_existing_job_changes(
     return last, reused
 
 
+def find_ends_without_add(events: Iterable[Event]) -> frozenset[bytes]:
+    """Return the IDs under which a job ended that these events did not add, such as a restored one.
+
+    Unlike in `find_finished_jobs`, that job can have got its ID after a new job was done with it.
+    """
+    new_jobs = set()
+    ended = set()
+    for event in events:
+        # A new job with a custom ID does the same work.
+        if event.job and event.kind == "added" and identity.may_be_generated(event.job):
+            new_jobs.add(event.job)
+        elif event.job and event.kind in TERMINAL_EVENTS:
+            if event.job not in new_jobs:
+                ended.add(event.job)
+            new_jobs.discard(event.job)
+    return frozenset(ended)
+
+
 def find_finished_jobs(events: Iterable[Event]) -> frozenset[bytes]:
     """Return the IDs of pre-existing jobs that finished or were removed in these events."""
     last, _reused = get_existing_job_changes(merge_events(events, details=False))

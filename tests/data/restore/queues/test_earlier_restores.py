@@ -1,6 +1,6 @@
 """A restore does not repeat an earlier one, even if the server and the backup have no trace."""
 
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 
 import pytest
 from msgspec.structs import replace
@@ -104,27 +104,6 @@ def test_restore_succeeds_if_it_skips_none_of_the_jobs_that_were_restored_before
     assert count_waiting_jobs(backup_env) == 5
 
 
-@pytest.mark.parametrize("backup_env", [ExportsEnv, JournalEnv], indirect=True)
-@pytest.mark.parametrize("resumes", ["never", "first", "last"])
-@pytest.mark.parametrize("how", ["drain", "obliterate"])
-def test_restored_jobs_that_are_deleted_unobserved_are_lost_again(backup_env, how, resumes):
-    backup_env.app(build_add_script("mails", 5))
-    lose_everything(backup_env)
-    backup_env.restore_losses()
-    backup_env.app(build_finish_script("mails", 2) + f"await queue('mails').{how}();")
-    if resumes == "first":
-        with backup_env.backed_up():
-            pass
-    if how == "obliterate":
-        assert backup_env.restore("--loss", "all", exit_code=UNDETERMINED)["jobs"] == 0
-    with backup_env.backed_up() if resumes == "last" else nullcontext():
-        report = backup_env.restore("--loss", "all")
-    assert count_waiting_jobs(backup_env) == (3 if how == "drain" else 5)
-    if how == "obliterate":
-        assert len(report["may_have_run"]) == 5
-        assert backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")
-
-
 def test_restore_to_another_server_does_not_withhold_the_jobs(backup_env):
     backup_env.plant("mails", 5)
     lose_everything(backup_env)
@@ -222,6 +201,29 @@ def test_queue_is_paused_if_a_restore_without_a_receipt_can_have_been_erased(bac
     wait_until(lambda: clock.now_ms() > distinct_start_ms, "the uptime will show the restart")
     wipe(backup_env, how)
     assert len(backup_env.restore("--loss", "all")["may_have_run"]) == 5
+    assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
+
+
+@pytest.mark.parametrize("how", ["reset", "reset before the flush", "hidden"])
+def test_queue_is_paused_if_the_statistics_cannot_rule_out_another_flush(backup_env, how):
+    if how == "reset before the flush" and isinstance(backup_env, StreamEnv):
+        backup_env.server.call("FLUSHALL")  # this mode compares only the flush counts
+    backup_env.plant("mails", 5)
+    backup_env.server.call_all([("PING",)] * 5000)
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    (receipt,) = backup_env.folder.glob("store/restores/receipt-*")
+    receipt.unlink()  # a stand-in for a restore by 0.6.0, or by a user with read-only access
+    if how == "reset before the flush":
+        backup_env.server.call("CONFIG", "RESETSTAT")
+    wipe(backup_env)
+    if how == "reset":
+        backup_env.server.call("CONFIG", "RESETSTAT")
+    elif how == "hidden":
+        backup_env.server.call(
+            "ACL", "SETUSER", "default", "-info", "+info|server", "+info|replication"
+        )
+    assert len(backup_env.restore("--all-queues")["may_have_run"]) == 5
     assert backup_env.server.call("LLEN", "bull:mails:paused") == 5
 
 

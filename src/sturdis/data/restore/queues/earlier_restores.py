@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Literal
 
 from msgspec.structs import replace
@@ -15,10 +16,13 @@ from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import receipts, rollbacks
+from sturdis.data.archive.exports import live
+from sturdis.data.archive.exports.records import ServerCounters
 from sturdis.data.archive.losses import RestoreMarkers
 from sturdis.data.archive.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome, RestoreDoubts
+from sturdis.data.restore.queues.flush_baseline import FlushBaseline
+from sturdis.data.restore.queues.outcomes import BlindSpot, QueueRestoreOutcome, RestoreDoubts
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import address
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
@@ -48,7 +52,6 @@ class EarlierRestores:
         info = _read_server_info(link)
         self._run_id = info.get("run_id", "")
         self._started_ms = rollbacks.find_start_ms(info, clock.now_ms()) or 0
-        self._flushes = client.count_calls(link, "flushall", "flushdb") or 0
         self._receipts: list[RestoreReceipt] = []
         self._by_queue: dict[Queue, list[tuple[RestoreReceipt, QueueReceipt]]] = {}
         self._has_unreadable_receipt = False
@@ -65,25 +68,28 @@ class EarlierRestores:
         """Return whether the server's uptime shows that it started after a time."""
         return self._started_ms - rollbacks.UPTIME_ERROR_MS > time_ms
 
-    def may_lack_receipt(self, noticed_ms: int, known_flushes: int) -> bool:
-        """Return whether a restore since a time may have left no trace, if the backup missed it.
-
-        `known_flushes` is how many of the server's flushes cannot have followed such a restore.
-        """
+    def find_blind_spot(self, noticed_ms: int, known: FlushBaseline) -> BlindSpot | None:
+        """Return why a restore since a time may have left no trace, if the backup missed it."""
         # Version 0.6.0 writes no receipts, and a restart or a flush erases the markers.
-        may_lack_markers = self.has_restarted_since(noticed_ms) or self._flushes > known_flushes
-        self.doubts.may_be_wiped |= may_lack_markers
-        return may_lack_markers or self._is_read_only or self._has_unreadable_receipt
+        if self.has_restarted_since(noticed_ms) or known.may_lack_flush(self._counters):
+            return "wiped"
+        return "no_receipt" if self._is_read_only or self._has_unreadable_receipt else None
+
+    @cached_property
+    def _counters(self) -> ServerCounters:
+        # This is read late, since an unrecorded loss takes its baseline from the live server.
+        with Masters(self._link) as masters:
+            return live.read_counters(masters)
 
     def has_queue(self, queue: Queue) -> bool:
         """Return whether there is a receipt that can apply to a queue."""
         return bool(self._list_receipts(queue))
 
     def find(
-        self, queue: Queue, job: JobLine, lost_ms: int, *, may_lack_receipt: bool
+        self, queue: Queue, job: JobLine, lost_ms: int, blind_spot: BlindSpot | None
     ) -> EarlierRestore:
         """Return whether a job was restored after its loss, and could run then."""
-        is_in_doubt = may_lack_receipt or self.has_queue(queue)
+        is_in_doubt = blind_spot or self.has_queue(queue)
         if not (is_in_doubt and _could_have_started(job, clock.now_ms())):
             return "none"
         timestamp = as_int(to_bytes(job.fields["timestamp"]))
@@ -92,14 +98,14 @@ class EarlierRestores:
             for receipt, part in self._list_receipts(queue)
             if part.has_job(to_bytes(job.id), timestamp, lost_ms)
         ]
-        if not (matches or may_lack_receipt):
+        if not (matches or blind_spot):
             return "none"
         self.doubts.queues.add(queue)
         if any(map(self._is_same_server, matches)):
             return "here"
         # After a restart, this server cannot be recognized under another address.
         self.doubts.other_targets.update(receipt.target for receipt in matches)
-        self.doubts.may_lack_receipt |= may_lack_receipt
+        self.doubts.blind_spots.update(filter(None, [blind_spot]))
         return "possible"
 
     def _list_receipts(self, queue: Queue) -> Sequence[tuple[RestoreReceipt, QueueReceipt]]:
@@ -142,6 +148,7 @@ def recording_restore(
 
     A backup that cannot be written does not stop the restore. `warn` is called with its error.
     """
+    _record_obliterates(link, outcomes)
     writer = _ReceiptWriter(store, [outcome for outcome in outcomes if outcome.lost_period])
     try:
         writer.start(link, get_target_name(server))
@@ -153,6 +160,15 @@ def recording_restore(
         # Without its list of jobs, the receipt applies to all jobs of the loss.
         with suppress(SturdisError, RefusedError):
             writer.finish(server)
+
+
+def _record_obliterates(link: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
+    """Keep the evidence of an unobserved obliterate, which raising the ID counter would erase."""
+    with Masters(link) as masters:
+        for outcome in outcomes:
+            for file in outcome.obliterated_files:
+                master = masters.get_connection(outcome.queue)
+                history.record_obliterate(master, outcome.queue, file)
 
 
 class _ReceiptWriter:
@@ -208,7 +224,7 @@ class _ReceiptWriter:
     ) -> frozenset[str] | None:
         """Return the jobs that were written, or None if the server has lost their markers."""
         queue = outcome.queue
-        marked = (job for file in outcome.files for job in iter_marked_jobs(link, queue, file))
+        marked = (job for file in outcome.files for job in _iter_marked_jobs(link, queue, file))
         jobs = frozenset(receipts.digest_job(*job) for job in marked)
         has_token = history.read_restore_stage(link, queue, self._token) is not None
         if has_token:
@@ -216,7 +232,9 @@ class _ReceiptWriter:
         return jobs if has_token or queue not in self._queues_with_token else None
 
 
-def iter_marked_jobs(link: RedisConnection, queue: Queue, file: str) -> Iterator[tuple[bytes, int]]:
+def _iter_marked_jobs(
+    link: RedisConnection, queue: Queue, file: str
+) -> Iterator[tuple[bytes, int]]:
     """Return the ID and timestamp of each job that the server has restored from a file."""
     with keyspace.using_database(link, queue.db):
         fields = history.read_restore_markers(link, queue, file)

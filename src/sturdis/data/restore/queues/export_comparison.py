@@ -254,9 +254,9 @@ class PartComparison:
             return "none"
         deletion = self._part.record.accident
         noticed_ms = deletion.noticed_ms if deletion else self._events[name].evidence.now_ms
-        may_lack_receipt = self._earlier.may_lack_receipt(noticed_ms, self._part.known_flushes)
+        blind_spot = self._earlier.find_blind_spot(noticed_ms, self._part.known_flushes)
         queue = self._outcomes[name].queue
-        return self._earlier.find(queue, job, self._part.base_ms, may_lack_receipt=may_lack_receipt)
+        return self._earlier.find(queue, job, self._part.base_ms, blind_spot)
 
     def _process_job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
         """Decide and record a job's outcome, and return its export line if it is restored."""
@@ -280,14 +280,18 @@ class PartComparison:
         ):
             # A later deletion removed the markers from the earlier restore.
             job_facts = rules.MissingJobFacts("restored_before")
+        elif saved.was_restored and saved.doubt == "may_have_run" and verdict != "before":
+            job_facts = replace(job_facts, was_restored=not self._options.again)
         elif (restore := self._find_earlier_restore(name, job)) != "none":
             was_restored = restore == "here" and not self._options.again
             job_facts = replace(job_facts, may_have_run=True, was_restored=was_restored)
 
         fate = rules.classify_missing_job(job_facts, self._options.policy)
         outcome = self._outcomes[name]
-        outcome.record_job(job.id, fate)
-        outcome.has_withheld_jobs |= job_facts.was_restored and fate == "restored_before"
+        outcome.record_job(job.id, fate, was_restored=job_facts.was_restored)
+        deletion = self._part.record.accident
+        if saved.was_restored and deletion and deletion.kind == "obliterate":
+            outcome.obliterated_files.add(saved.file)
         if fate == "reused":
             outcome.added_again.append((job.id, job.fields["timestamp"], job.file))
         now_ms = self._events[name].evidence.now_ms
@@ -308,8 +312,7 @@ class PartComparison:
     def _add_held_job(self, name: Queue, job: JobLine, *, may_have_run: bool) -> None:
         outcome = self._outcomes[name]
         if not self._options.again and self._find_earlier_restore(name, job) == "here":
-            outcome.record_job(job.id, "restored_before")
-            outcome.has_withheld_jobs = True
+            outcome.record_job(job.id, "restored_before", was_restored=True)
             return
         outcome.record_held_job(job.id, may_have_run=may_have_run)
         outcome.record_loss_time(self._part.base_ms)

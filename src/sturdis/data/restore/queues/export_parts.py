@@ -14,6 +14,7 @@ from sturdis.access.bullmq.export_format import (
 from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
 from sturdis.data.archive.exports.settled import SettledJobs
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.restore.queues.flush_baseline import FlushBaseline
 from sturdis.model.bullmq.queues import Queue
 
 
@@ -41,12 +42,14 @@ class ExportPart(Struct, frozen=True):
         return self.record.accident.base_ms if self.record.accident else self.record.time_ms
 
     @property
-    def known_flushes(self) -> int:
-        """A lower bound for the server's flush count when the loss was noticed."""
-        deletion = self.record.accident
-        if deletion is None:
-            return (self.record.flushes or 0) + 1
-        return self.record.flushes or int(deletion.kind == "flush")  # 0.6.0 stored no count
+    def known_flushes(self) -> FlushBaseline:
+        """The server's flushes up to the time at which the loss was noticed."""
+        record = self.record
+        # 0.6.0 stored no count with a deletion.
+        is_uncounted = not record.accident or (
+            record.accident.kind == "flush" and not record.flushes
+        )
+        return FlushBaseline(record.flushes or 0, is_uncounted, record.total_commands or 0)
 
     def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""

@@ -75,6 +75,8 @@ class DeletedJob(Struct, gc=False):
     """Whether the job's state and results belong to an older job. See `StrandedJob`."""
     has_lost_children: bool = False
     """Whether the job is a parent that kept its hash, and lost its set of children."""
+    has_marker: bool = False
+    """Whether the job is gone although it has a restore marker, which a restore must ignore."""
 
 
 class TrackedScheduler(Struct):

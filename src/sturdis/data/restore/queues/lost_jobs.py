@@ -80,10 +80,10 @@ class LostJobs:
         """Updates the references of a job that was lost at this time. See `iter_shared_ids`."""
         for loss in losses:
             fate = self.decide_outcome(loss)
-            self.outcome.record_job(to_text(loss.job.id), fate)
-            self.outcome.has_withheld_jobs |= loss.was_restored and fate == "restored_before"
+            self.outcome.record_job(to_text(loss.job.id), fate, was_restored=loss.was_restored)
             if fate in rules.RESTORABLE_DECISIONS:
                 self.restored.append(loss)
+                self.outcome.has_repeats |= loss.has_marker
                 if loss.job.state not in FINISHED_STATES:
                     self.outcome.record_loss_time(loss.time_ms)
             elif fate == "reused":
@@ -155,8 +155,7 @@ class LostJobs:
             yield self._set_state_and_position(line, loss, predecessors)
             held_job = self.is_interrupted(loss) and rules.extract_deferred_job(line, loss.time_ms)
             if held_job and loss.was_held_job_restored:
-                self.outcome.record_job(held_job.id, "restored_before")
-                self.outcome.has_withheld_jobs = True
+                self.outcome.record_job(held_job.id, "restored_before", was_restored=True)
             elif held_job:
                 self.outcome.record_held_job(held_job.id, may_have_run=loss.may_have_run)
                 yield held_job

@@ -5,6 +5,7 @@ Each lost job has an outcome that says whether it is restored, and if not, why.
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from typing import Literal
 
 from msgspec import Struct, field
 
@@ -27,6 +28,12 @@ OVERRIDABLE_OUTCOMES: tuple[RestoreDecision, ...] = (
     "vanished",
 )
 """Job outcomes that the user can override, and for which job IDs are recorded."""
+
+BlindSpot = Literal["wiped", "no_receipt"]
+"""Why an earlier restore may have left no trace.
+
+`wiped` means that the server may have been flushed or restarted since the loss. `no_receipt` means
+that receipts cannot be written, or that one cannot be read."""
 
 
 class RestoreScope(Struct, frozen=True):
@@ -123,7 +130,9 @@ class QueueRestoreOutcome(Struct):
     lost_period: range = range(0)
     """When the unfinished jobs to restore were lost. In export mode, the export before that."""
     has_withheld_jobs: bool = False
-    """Whether a job stays lost, because only a receipt shows that it was restored before."""
+    """Whether a job stays lost, because it was restored before and may have run."""
+    obliterated_files: set[str] = field(default_factory=set)
+    """IDs of the export files whose jobs were restored, and then lost again in an obliterate."""
 
     def needs_pause(self, options: QueueRestoreOptions) -> bool:
         """Return whether to add a pause that `queues resume --restored` will end."""
@@ -142,9 +151,10 @@ class QueueRestoreOutcome(Struct):
         if may_have_run:
             self.record_job(job, "unknown")
 
-    def record_job(self, job: str, fate: RestoreDecision) -> None:
-        """Record the outcome for a job."""
+    def record_job(self, job: str, fate: RestoreDecision, *, was_restored: bool = False) -> None:
+        """Record the outcome for a job. For `was_restored`, see `MissingJobFacts`."""
         self.jobs[fate] += 1
+        self.has_withheld_jobs |= was_restored and fate == "restored_before"
         if fate in OVERRIDABLE_OUTCOMES or fate == "unknown":
             self.examples.setdefault(fate, []).append(job)
 
@@ -169,10 +179,7 @@ class RestoreDoubts(Struct):
     queues: set[Queue] = field(default_factory=set)
     other_targets: set[str] = field(default_factory=set)
     """The other addresses to which some of the jobs were restored."""
-    may_lack_receipt: bool = False
-    """Whether there may have been a restore that left no readable receipt."""
-    may_be_wiped: bool = False
-    """Whether the server may have been flushed or restarted since the loss."""
+    blind_spots: set[BlindSpot] = field(default_factory=set)
 
 
 class SearchResult(Struct, frozen=True, kw_only=True):

@@ -49,7 +49,7 @@ from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.data.restore.queue_fetching import QueueFetcher
-from sturdis.data.restore.queues import locks, pauses, requeued, stream_doubts
+from sturdis.data.restore.queues import locks, pauses, requeued, stream_doubts, stream_markers
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
 from sturdis.data.restore.queues.earlier_restores import EarlierRestores
 from sturdis.data.restore.queues.lost_jobs import LostJobs
@@ -215,7 +215,10 @@ class LostJobSearch:
             unobserved_ms=unobserved_ms,
             again=request.again,
         )
-        stream_doubts.clear_marked_jobs(self.replay, target, _make_file_id(self._selected_events))
+        file = _make_file_id(self._selected_events)
+        stream_markers.check_marked_jobs(
+            self.replay.histories, target, file, again=request.again, is_behind=is_behind
+        )
         self._doubts = earlier.doubts
 
     def write(

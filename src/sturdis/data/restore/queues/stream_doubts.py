@@ -6,7 +6,6 @@ from itertools import pairwise
 
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.rules import extract_deferred_job
-from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.stores.store import Store
@@ -16,12 +15,11 @@ from sturdis.data.restore.plan import ChainGap
 from sturdis.data.restore.queues.earlier_restores import (
     EarlierRestore,
     EarlierRestores,
-    iter_marked_jobs,
 )
+from sturdis.data.restore.queues.flush_baseline import FlushBaseline
 from sturdis.data.restore.queues.job_records import DeletedJob
 from sturdis.data.restore.queues.lost_jobs import build_job_line
 from sturdis.data.restore.queues.replay import StreamReplay
-from sturdis.model.replies import as_int
 
 
 def find_last_unobserved_ms(store: Store, chains: Sequence[Chain]) -> int:
@@ -69,11 +67,12 @@ def flag_restored_jobs(
     for queue, loss in losses:
         noticed_ms = gap_ends.get(loss.time_ms, loss.time_ms)
         may_be_flush = loss.time_ms == open_gap_ms  # that the backup has not reached
-        may_lack_receipt = unobserved_ms > loss.time_ms and earlier.may_lack_receipt(
-            noticed_ms, count_flushes() + may_be_flush
-        )
-        if may_lack_receipt or earlier.has_queue(queue):
-            find = partial(earlier.find, queue, may_lack_receipt=may_lack_receipt)
+        blind_spot = None
+        if unobserved_ms > loss.time_ms:
+            known_flushes = FlushBaseline(count_flushes(), may_omit_loss=may_be_flush)
+            blind_spot = earlier.find_blind_spot(noticed_ms, known_flushes)
+        if blind_spot or earlier.has_queue(queue):
+            find = partial(earlier.find, queue, blind_spot=blind_spot)
             _flag_job(loss, build_job_line(loss.job, replay.load), find, again=again)
 
 
@@ -91,13 +90,3 @@ def _flag_job(
     loss.was_restored = restore == "here"
     if held := extract_deferred_job(line, loss.time_ms):
         loss.was_held_job_restored = find_restore(held, loss.time_ms) == "here"
-
-
-def clear_marked_jobs(replay: StreamReplay, target: RedisConnection, file: str) -> None:
-    """Unflag the jobs with a restore marker. They are not written again, so they need no pause."""
-    for queue, history in replay.histories.items():
-        if doubtful := [loss for loss in history.losses if loss.may_have_run]:
-            marked = {*iter_marked_jobs(target, queue, file)}
-            for loss in doubtful:
-                if (loss.job.id, as_int(loss.job.timestamp)) in marked:
-                    loss.may_have_run = loss.was_restored = False

@@ -7,7 +7,7 @@ uncertain.
 bulk_deletions.py runs these steps:
 
 1. job_table.py loads the last export, and replays the journal on top of it.
-2. repeat_losses.py adds restored and requeued jobs that no export contains yet.
+2. repeat_losses.py and marked_jobs.py add restored and requeued jobs that no export contains yet.
 3. evidence.py marks the jobs that the server still has, and partial.py those that are damaged.
    After a restart, restarts.py works out which jobs of Bull the server came back with.
    mistaken_identity.py undoes the events that turn out to belong to another job.

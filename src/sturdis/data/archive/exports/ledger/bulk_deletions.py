@@ -18,17 +18,24 @@ from sturdis.access.local import clock
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.journal.segments import JournalSegment
-from sturdis.data.archive.exports.ledger import evidence, job_table, lag, repeat_losses, restarts
+from sturdis.data.archive.exports.ledger import (
+    evidence,
+    job_table,
+    lag,
+    marked_jobs,
+    repeat_losses,
+    restarts,
+)
 from sturdis.data.archive.exports.ledger.job_table import JobTable, QueueChangedError
 from sturdis.data.archive.exports.ledger.lag import BackupCoverage, QueueLag
 from sturdis.data.archive.exports.ledger.lookahead import compact_segments
+from sturdis.data.archive.exports.ledger.marked_jobs import PeriodEnd
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.recording import (
     LossFindings,
     ObservedServerState,
     record_deletions,
 )
-from sturdis.data.archive.exports.ledger.repeat_losses import PeriodEnd
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import (
     ExportQueueState,
@@ -123,7 +130,7 @@ def record_between_exports(
                 _catch_up(table, changed[name], server, later.queues.get(name))
             repeat_losses.add_restored_jobs(store, table, later.queues)
             period_end = PeriodEnd(later.losses, followed)
-            repeat_losses.add_marked_jobs(store, table, later.queues, server, period_end)
+            marked_jobs.add_marked_jobs(store, table, later.queues, server, period_end)
             repeat_losses.add_requeued_jobs(table, server, later.time_ms)
             changed = table.changed_entries  # a restored queue may be in neither export nor log
             evidence.mark_exported_jobs(table, lines if changed else (), changed)
@@ -217,7 +224,7 @@ def _refresh_from_server(
     states |= _read_queue_states(
         lost - table.entries.keys() if server.pairing.is_source else (), server
     )
-    repeat_losses.add_marked_jobs(store, table, states, server, end=None)
+    marked_jobs.add_marked_jobs(store, table, states, server, end=None)
     states = {name: state for name, state in states.items() if name in table.entries}
     repeat_losses.add_requeued_jobs(table, server, coverage.compared_ms)
     lags = {queue_lag.queue: queue_lag for queue_lag in coverage.lags}

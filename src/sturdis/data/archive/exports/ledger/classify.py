@@ -32,6 +32,7 @@ from sturdis.data.archive.exports.records import QueueCounters
 from sturdis.data.archive.rollbacks import JobSurvival, identify_job
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
 from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.replies import as_int
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -200,7 +201,7 @@ def _find_harmless_deletions(
     table: JobTable, entry: QueueEntry, server: ServerEvidence
 ) -> set[QueueEventGap]:
     """Return the obliterates that may have happened after workers emptied the queue."""
-    if server.reset != "obliterate" or entry.is_bull:
+    if server.reset != "obliterate" or entry.is_bull or entry.may_have_lost_events:
         return set()
     deletions = set()
     previous_step = -1
@@ -362,7 +363,9 @@ def _add_unfinished_job(
     if may_have_run and side == "unknown" and not entry.is_paused:
         group.untraced.add(row.serial)
     may_be_done = _may_have_run_since_restore(row, job, entry, may_have_run=may_have_run)
-    if row.is_gone_after_restore and may_be_done:
+    job_identity = (to_bytes(job.id), as_int(to_bytes(job.fields["timestamp"])))
+    was_restored_before = may_have_run and job_identity in entry.restored_unobserved
+    if was_restored_before or (row.is_gone_after_restore and may_be_done):
         group.maybe_done.add(row.serial)
     # Without a sign of a rollback, this ends up as a possible loss, which raises no alert.
     may_be_rolled_back = cause == "unseen" and side in ("unknown", "lost")

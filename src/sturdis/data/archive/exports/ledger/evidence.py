@@ -267,6 +267,8 @@ def _all_exist(
     # If events are missing, an id may belong to another job by now.
     if entry.gaps or entry.is_bull or any(job.is_displaced for job in jobs):
         return False
+    if entry.has_restored_jobs:
+        return False
     # The key of an evicted job may exist again, as a stub.
     if entry.has_evictions:
         return False

@@ -124,7 +124,7 @@ class JobTable:
         self.unobserved_since_ms = math.inf
         """When the journal first paused, or was continued by another backup process."""
         self.replayed_ms = base.time_ms
-        for state in (state for state in base.queues if self._is_in_scope(state.name)):
+        for state in (state for state in base.queues if self.is_in_scope(state.name)):
             entry = self.get_entry(state.name)
             entry.exported = state
             entry.cursor = state.before.last_event
@@ -140,7 +140,8 @@ class JobTable:
         """The entries that have jobs in the table."""
         return {name: entry for name, entry in self.entries.items() if not entry.is_unchanged}
 
-    def _is_in_scope(self, name: Queue) -> bool:
+    def is_in_scope(self, name: Queue) -> bool:
+        """Return whether the table covers a queue's database."""
         return self._only_db in (None, name.db or 0)
 
     def get_entry(self, name: Queue) -> QueueEntry:
@@ -154,7 +155,7 @@ class JobTable:
         for line, content in lines:
             name = get_line_queue(line)
             self.file = line.file
-            if not self._is_in_scope(name) or (entry := self.get_entry(name)).is_unchanged:
+            if not self.is_in_scope(name) or (entry := self.get_entry(name)).is_unchanged:
                 continue
             if isinstance(line, JobLine):
                 if is_exported and entry.exported and line.id in entry.exported.overwritten:
@@ -234,7 +235,7 @@ class JobTable:
                 if entry.is_bull:
                     self.record_gap(entry, "unsubscribed", segment.time_ms)
         self.lag_ms = 0
-        for block in (block for block in segment.blocks if self._is_in_scope(block.name)):
+        for block in (block for block in segment.blocks if self.is_in_scope(block.name)):
             # The export supersedes this block. Applying it could count a restart twice.
             if block.time_ms < self.base.time_ms and not block.is_bull:
                 continue
@@ -336,14 +337,14 @@ class JobTable:
             entry.held[name] = HeldJob(owner, serial, fields)
         for scheduler in block.schedulers:
             entry.unscheduled.discard(scheduler.id)
-            if "name" in scheduler.fields or not self._has_template(entry, scheduler.id):
+            if "name" in scheduler.fields or not self.has_template(entry, scheduler.id):
                 line = SchedulerLine(kind="scheduler", **line_fields, **asdict(scheduler))
                 self.store_metadata_line(entry, line)
         entry.unscheduled.update(block.unscheduled)
         for job in block.superseded:
             self._supersede(entry, "id = ? AND NOT is_removed", to_bytes(job))
 
-    def _has_template(self, entry: QueueEntry, scheduler: str) -> bool:
+    def has_template(self, entry: QueueEntry, scheduler: str) -> bool:
         """Return whether a scheduler was read with its template, which an eviction may delete."""
         query = "SELECT line FROM others WHERE queue = ? AND kind = 'scheduler' AND name = ?"
         row = self._execute(query, (entry.number, to_bytes(scheduler))).fetchone()

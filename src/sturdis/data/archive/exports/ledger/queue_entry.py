@@ -77,6 +77,10 @@ class QueueEntry:
     """The maximum number of jobs that could finish by the next read, including all new jobs."""
     may_have_lost_events: bool = False
     """Whether restored jobs can have run before an unobserved obliterate erased their events."""
+    restored_unobserved: set[tuple[bytes, int]] = field(default_factory=set)
+    """The ID and timestamp of each job that a restore wrote before such an obliterate."""
+    has_restored_jobs: bool = False
+    """Whether the table has jobs from an earlier loss, whose IDs may have been reused unseen."""
     has_marks: bool = False
     """Whether any jobs have been restored to this queue."""
     cutoff: SnapshotCutoff | None = None

@@ -460,6 +460,7 @@ def _store_deletion(
         sha256=sha256,
         queues=tuple(states),
         flushes=later.counters.flushes,
+        total_commands=later.counters.total_commands,
         accident=deletion,
     )
     storage.write_record(into, record)

@@ -20,6 +20,7 @@ from sturdis.data.archive.losses import (
     LostQueue,
     QueueGapComparison,
 )
+from sturdis.data.archive.repeat_deletions import DeletionEvidence, iter_written_jobs
 from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, SnapshotKey
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
 from sturdis.model.bullmq import identity
@@ -440,14 +441,23 @@ class JobInventory:
         ids = set(event_ids)
         return last not in ids and not ids.isdisjoint(samples)
 
+    def start_deletion(self, queue: Queue) -> LostQueue:
+        """Return an empty loss for a deletion that can leave a queue's other keys in place."""
+        return LostQueue(
+            queue,
+            has_older_marks=self.has_marks(queue),
+            last_id=self.get_id_counter(queue),
+            event_before_deletion=self.last_event(queue),
+        )
+
     def subtract_present_jobs(self, lost: LostQueue) -> None:
-        """Remove from `lost` the jobs that are present here, or marked as restored."""
+        """Remove from `lost` the jobs that are present here, or were restored and may have run."""
         queue = lost.queue
         if lost.last_event and self.events_since(queue, lost.last_event).has_entry:
             lost.clear()  # the whole queue was restored, regardless of what has run since
             return
         if not lost.has_older_marks:
-            lost.apply_restore_markers(self.iter_marks(queue))
+            self.subtract_marked_jobs(lost, [*self.iter_marks(queue)])
         stuck_ids = lost.stuck_ids
         stuck_schedulers = {*filter(None, map(losses.get_scheduler_prefix, stuck_ids))}
         for job in self.jobs(queue):
@@ -456,6 +466,41 @@ class JobInventory:
             # A scheduler's earlier runs do not show that it continues.
             if not (job.is_finished and losses.get_scheduler_prefix(job.id) in stuck_schedulers):
                 lost.mark_present(job.id, job.timestamp)
+
+    def subtract_marked_jobs(self, lost: LostQueue, marks: Sequence[tuple[bytes, bytes]]) -> None:
+        """Apply restore markers to `lost`, except those of jobs that were deleted again."""
+        deleted = self._find_jobs_deleted_again(lost, marks)
+        lost.apply_restore_markers(
+            mark for mark in marks if losses.parse_restore_marker(mark[0]) not in deleted
+        )
+        # The evidence may be gone after the next gap.
+        lost.has_older_marks |= bool(deleted)
+
+    def _find_jobs_deleted_again(
+        self, lost: LostQueue, marks: Iterable[tuple[bytes, bytes]]
+    ) -> set[tuple[bytes, int]]:
+        queue = lost.queue
+        written = iter_written_jobs(marks)
+        gone = [job for job in written if lost.is_missing(*job) and not self._has_job(queue, *job)]
+        if not gone:
+            return set()
+        since = lost.last_event or lost.event_before_deletion
+        # A restore from an older file raises the counter less.
+        numbers = [int(job) for job, _timestamp in gone if identity.may_be_generated(job)]
+        restored_counter = min(lost.last_id, max(numbers, default=1))
+        evidence = DeletionEvidence(
+            events=self.events_since(queue, since) if since else EventStreamSummary(),
+            keeps_events=bool(since),
+            has_counter_fallen=self.get_id_counter(queue) < restored_counter,
+        )
+        return {job for job in gone if evidence.was_deleted(*job)}
+
+    def _has_job(self, queue: Queue, job: bytes, timestamp: int) -> bool:
+        """Return whether a restored job is here under either ID, or has a successor."""
+        same_id = self.get_job(queue, job)
+        if same_id and (same_id.timestamp == timestamp or not identity.may_be_generated(job)):
+            return True
+        return self.get_job(queue, b"%b-%d" % (job, timestamp)) is not None
 
 
 def _parse_entry_id(args: Sequence[bytes]) -> bytes:
@@ -557,7 +602,7 @@ def find_lost_jobs(
 ) -> LostQueue:
     """Return a queue's unfinished jobs missing from `after`, or all of them if it is None."""
     if after and seen and seen.events and seen.was_drained:
-        drained = LostQueue(queue, has_older_marks=before.has_marks(queue))
+        drained = before.start_deletion(queue)
         for job in _iter_drained_jobs(queue, before, after, seen.events):
             drained.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
         after.subtract_present_jobs(drained)
@@ -575,7 +620,7 @@ def find_lost_jobs(
         current = after.get_job(queue, job.id) if after else None
         return current is None or current.timestamp != job.timestamp
 
-    lost = LostQueue(queue, before.last_event(queue))
+    lost = LostQueue(queue, before.last_event(queue), last_id=before.get_id_counter(queue))
     for job in filter(is_lost, before.jobs(queue)):
         lost.add(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
     # Lost jobs are counted by timestamp. A survivor with the same one must not count as restored.
@@ -583,5 +628,17 @@ def find_lost_jobs(
         if job.timestamp in lost.by_timestamp and not is_lost(job):
             lost.counted.add((losses.get_original_id(job.id, job.timestamp), job.timestamp))
     if after is not None:
+        _skip_older_markers(lost, before, after)
         after.subtract_present_jobs(lost)
     return lost
+
+
+def _skip_older_markers(lost: LostQueue, before: JobInventory, after: JobInventory) -> None:
+    """Keep the markers from before a gap, which an obliterate leaves, from closing its loss."""
+    old_marks = [*before.iter_marks(lost.queue)]
+    restored = {job for job in iter_written_jobs(old_marks) if lost.is_missing(*job)}
+    older = {name for name, _value in old_marks if losses.parse_restore_marker(name) in restored}
+    marks = [*after.iter_marks(lost.queue)] if older else []
+    if any(name in older for name, _value in marks):
+        after.subtract_marked_jobs(lost, [mark for mark in marks if mark[0] not in older])
+        lost.has_older_marks = True

@@ -25,7 +25,7 @@ def list_deleted_keys(writes: Sequence[WriteCommand]) -> list[bytes]:
 
 def find_deleted_jobs(before: JobInventory, queue: Queue, keys: Sequence[bytes]) -> LostQueue:
     """Return the unfinished jobs among deleted keys, which are relative to the queue."""
-    deleted = LostQueue(queue, has_older_marks=before.has_marks(queue))
+    deleted = before.start_deletion(queue)
     if (queue.db or 0) in before.staging:
         return deleted
     for suffix in keys:

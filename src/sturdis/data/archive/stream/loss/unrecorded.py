@@ -4,15 +4,15 @@ The live server stands in for the snapshot that would follow a gap, and is never
 """
 
 import sqlite3
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing
 from itertools import islice
 
-from sturdis.access.bullmq import events, reader
+from sturdis.access.bullmq import reader
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
-from sturdis.data.archive import losses, segments
+from sturdis.data.archive import restored_jobs, segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.losses import (
     RESTORE_MARKERS_SUFFIX,
@@ -20,6 +20,7 @@ from sturdis.data.archive.losses import (
     EventStreamSummary,
     LossCause,
     LostQueue,
+    RestoreMarkers,
 )
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
@@ -27,7 +28,6 @@ from sturdis.data.archive.stream.loss import job_inventory
 from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
 from sturdis.data.archive.stream.loss.replay import ChainReplay
 from sturdis.errors import ArchiveError
-from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 
@@ -47,45 +47,37 @@ class _LiveInventory(JobInventory):
 
     def read_queue(self, queue: Queue, jobs: Iterator[InventoryJob]) -> None:
         """Read a queue's keys and the given jobs from the server."""
-        db = queue.db or 0
         link = self._link
+        db = queue.db or 0
         with keyspace.using_database(link, db):
-            while batch := [*islice(jobs, BATCH_SIZE)]:
-                keys = [queue.key(job.id) for job in batch]
-                timestamps = execute_pipeline(link, [("HGET", key, "timestamp") for key in keys])
-                for key, timestamp in zip(keys, timestamps, strict=True):
-                    if isinstance(timestamp, bytes):
-                        self._set_fields(db, key, {b"timestamp": timestamp, b"opts": b""})
+            self._read_jobs(queue, (job.id for job in jobs))
+            (content,) = reader.read_keys(link, "hash", [queue.key(RESTORE_MARKERS_SUFFIX)])
+            values = [*map(to_bytes, content)]
+            marks = dict(zip(values[::2], values[1::2], strict=True))
+            # A restore may be running. It raises the counter, and writes a job before its marker.
+            restored = RestoreMarkers().read(marks.items())
+            ids = (name for job in restored for name in (job[0], b"%b-%d" % job))
+            self._read_jobs(queue, ids)
             counter, has_meta = execute_pipeline(
                 link, [("GET", queue.key("id")), ("EXISTS", queue.key("meta"))]
             )
-            (marks,) = reader.read_keys(link, "hash", [queue.key(RESTORE_MARKERS_SUFFIX)])
         if isinstance(counter, bytes):
             self._set_part(db, queue.key(b"id"), counter)
         if has_meta:
             self._set_part(db, queue.key(b"meta"), b"")
-        values = [*map(to_bytes, marks)]
-        self._set_fields(
-            db, queue.key(RESTORE_MARKERS_SUFFIX), dict(zip(values[::2], values[1::2], strict=True))
-        )
+        self._set_fields(db, queue.key(RESTORE_MARKERS_SUFFIX), marks)
+
+    def _read_jobs(self, queue: Queue, ids: Iterator[bytes]) -> None:
+        while keys := [*map(queue.key, islice(ids, BATCH_SIZE))]:
+            timestamps = execute_pipeline(self._link, [("HGET", key, "timestamp") for key in keys])
+            for key, timestamp in zip(keys, timestamps, strict=True):
+                if isinstance(timestamp, bytes):
+                    self._set_fields(queue.db or 0, key, {b"timestamp": timestamp, b"opts": b""})
 
     def events_since(self, queue: Queue, since: EventId) -> EventStreamSummary:
         """See the base class. Events are read after the jobs, so they cover every run."""
-        link = self._link
-        start = "-".join(map(str, since))
-        with keyspace.using_database(link, queue.db or 0):
-            last = events.read_extent(link, queue).last
-            if event_sort_key(last) <= since:
-                return EventStreamSummary(has_entry=event_sort_key(last) == since)
-            new_events = events.read_range(link, queue, verb="XRANGE", first=start, last=last)
-            entries: list[tuple[EventId, Mapping[bytes, bytes]]] = [
-                (event_sort_key(event.id), event.fields) for event in new_events
-            ]
-            # Read again, because the stream can be trimmed concurrently.
-            extent = events.read_extent(link, queue)
-        if not extent.is_untrimmed and not (extent.first and event_sort_key(extent.first) <= since):
-            return EventStreamSummary(is_complete=False)
-        return losses.summarize_events_since(since, entries, is_untrimmed=True)
+        with keyspace.using_database(self._link, queue.db or 0):
+            return restored_jobs.summarize_live_events(self._link, queue, since)
 
 
 def find_lost_queues(

@@ -1,0 +1,171 @@
+"""Checks on the live server whether the jobs of a restored loss are still intact."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import NamedTuple
+
+from sturdis.access.bullmq import events, history, reader
+from sturdis.access.bullmq.export_format import JobLine, QueueRecord
+from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
+from sturdis.data.archive.losses import (
+    EventId,
+    EventStreamSummary,
+    get_scheduler_prefix,
+    summarize_events_since,
+)
+from sturdis.data.archive.repeat_deletions import iter_written_jobs
+from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Command, Reply, as_int
+
+_SCAN_PASSES = 2
+"""A job that moves against the direction of a scan is missed by it."""
+
+_HASH_FIELDS = ("timestamp", "finishedOn", "processedOn", "attemptsMade", "atm", "delay")
+
+
+class RestoredJob(NamedTuple):
+    """What identifies a restored job on the server."""
+
+    id: str
+    new_id: str
+    """The ID that it has if its own was in use."""
+    timestamp: str
+    major: int | None
+    due_ms: int
+    """The time until which it is delayed, or 0."""
+
+    @property
+    def identity(self) -> tuple[bytes, int]:
+        """Its ID and timestamp, as in its marker."""
+        return to_bytes(self.id), as_int(to_bytes(self.timestamp))
+
+    @property
+    def ids(self) -> tuple[bytes, bytes]:
+        """Its old and its new ID."""
+        return to_bytes(self.id), to_bytes(self.new_id)
+
+
+class JobHashes(NamedTuple):
+    """What is stored under a restored job's two IDs."""
+
+    own_id: bytes | None = None
+    """The ID under which the job has its hash, if it has one."""
+    is_finished: bool = False
+    progress: Sequence[Reply] = ()
+    """The fields of that hash that change when the job moves."""
+    empty_ids: tuple[bytes, ...] = ()
+    """The IDs that have no job and that the application cannot reuse, if this job has no hash."""
+    has_successor: bool = False
+    """Whether a newer job has this job's custom ID, and so does its work."""
+
+    @property
+    def unfinished_id(self) -> bytes | None:
+        """`own_id`, unless the job has finished."""
+        return None if self.is_finished else self.own_id
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether neither the job nor a successor has a hash."""
+        return self.own_id is None and not self.has_successor
+
+
+def list_restored_jobs(
+    conn: RedisConnection, queue: Queue, file: str, lines: Iterator[QueueRecord]
+) -> list[RestoredJob]:
+    """Return the jobs of a loss that have a restore's marker."""
+    if not (fields := history.read_restore_markers(conn, queue, file)):
+        return []
+    marked = {*iter_written_jobs(fields.items())}
+    jobs = []
+    for line in (line for line in lines if isinstance(line, JobLine)):
+        if line.state == "active" or get_scheduler_prefix(to_bytes(line.id), line.fields):
+            continue
+        new_id = Conflict.from_job(line).new_id
+        due_ms = int(float(line.place)) // DELAY_SCORE_MULTIPLIER if line.state == "delayed" else 0
+        job = RestoredJob(line.id, new_id, line.fields["timestamp"], line.major, due_ms)
+        if job.identity in marked:
+            jobs.append(job)
+    return jobs
+
+
+def locate_jobs(
+    conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]
+) -> Mapping[RestoredJob, JobHashes]:
+    """Read what is stored under each job's two IDs."""
+    reads: Iterator[list[Command]] = (
+        [("HMGET", queue.key(name), *_HASH_FIELDS) for name in job.ids] for job in jobs
+    )
+    replies = zip(jobs, execute_batches(conn, reads), strict=True)
+    return {job: _classify_hashes(job, hashes) for job, hashes in replies}
+
+
+def list_missing_jobs(
+    conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]
+) -> list[RestoredJob]:
+    """Return the jobs that have no hash under either ID."""
+    return [job for job, hashes in locate_jobs(conn, queue, jobs).items() if hashes.is_missing]
+
+
+def has_counter_fallen(conn: RedisConnection, queue: Queue, restored_counter: int) -> bool:
+    """Return whether a queue's ID counter is below the value that a restore has written."""
+    (counter,) = execute_pipeline(conn, [("GET", queue.key("id"))])
+    return as_int(counter) < restored_counter
+
+
+def summarize_live_events(
+    conn: RedisConnection, queue: Queue, since: EventId
+) -> EventStreamSummary:
+    """Summarize a queue's events after `since`. Read its jobs first, so that no run is missed."""
+    last = events.read_extent(conn, queue).last
+    if event_sort_key(last) <= since:
+        return EventStreamSummary(has_entry=bool(since) and event_sort_key(last) == since)
+    first = "-".join(map(str, since)) or "-"
+    new_events = events.read_range(conn, queue, verb="XRANGE", first=first, last=last)
+    entries = [(event_sort_key(event.id), event.fields) for event in new_events]
+    # Read again, because the stream can be trimmed concurrently.
+    extent = events.read_extent(conn, queue)
+    summary = summarize_events_since(since, entries, is_untrimmed=True)
+    if extent.is_untrimmed or (extent.first and event_sort_key(extent.first) <= since):
+        return summary
+    return EventStreamSummary(is_complete=False, ended=summary.ended)
+
+
+def find_damaged_jobs(
+    conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob], *, has_evictions: bool
+) -> set[str]:
+    """Return the unfinished jobs that have no state, or whose hash was evicted from under it."""
+    suspects = locate_jobs(conn, queue, jobs)
+    for _pass in range(_SCAN_PASSES):
+        unlisted = {hashes.unfinished_id for hashes in suspects.values()} - {None}
+        empty_ids = {*chain.from_iterable(hashes.empty_ids for hashes in suspects.values())}
+        dangling = set()
+        for page in reader.scan_state_ids(conn, queue, ("completed",)) if suspects else ():
+            unlisted.difference_update(page)
+            dangling |= empty_ids.intersection(page if has_evictions else ())
+        damaged = [
+            job
+            for job, hashes in suspects.items()
+            if hashes.unfinished_id in unlisted or not dangling.isdisjoint(hashes.empty_ids)
+        ]
+        # A job that has moved during the scan is not damaged.
+        after = locate_jobs(conn, queue, damaged)
+        suspects = {job: after[job] for job in damaged if after[job] == suspects[job]}
+    return {job.id for job in suspects}
+
+
+def _classify_hashes(job: RestoredJob, replies: Iterable[Reply]) -> JobHashes:
+    empty_ids = []
+    has_successor = False
+    for name, reply in zip(job.ids, replies, strict=True):
+        is_custom = not (name.isdigit() or to_text(name) == job.new_id)
+        match reply:
+            case (bytes(timestamp), finished, *progress) if to_text(timestamp) == job.timestamp:
+                return JobHashes(name, is_finished=finished is not None, progress=progress)
+            case (None, *_) if not is_custom:
+                empty_ids.append(name)
+            case (bytes(), *_):
+                has_successor |= is_custom
+    return JobHashes(empty_ids=tuple(empty_ids), has_successor=has_successor)

@@ -1,0 +1,120 @@
+"""Checks the lost jobs that the server marks as restored, although the stream has not shown it."""
+
+from collections.abc import Mapping, Sequence
+
+from sturdis.access.bullmq.history import read_restore_markers
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import RedisConnection
+from sturdis.data.archive import restored_jobs
+from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
+from sturdis.data.archive.repeat_deletions import DeletionEvidence, iter_written_jobs
+from sturdis.data.archive.restored_jobs import JobHashes, RestoredJob
+from sturdis.data.restore.queues.history import QueueReplayState
+from sturdis.data.restore.queues.job_records import DeletedJob
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_text
+
+
+def check_marked_jobs(
+    histories: Mapping[Queue, QueueReplayState],
+    target: RedisConnection,
+    file: str,
+    *,
+    again: bool,
+    is_behind: bool,
+) -> None:
+    """Flag the marked jobs that may have been deleted again, and unflag the others.
+
+    Raises:
+        RefusedError: The user lacks permission to read a queue.
+    """
+    queues = [_MarkedJobs(target, *pair, file) for pair in histories.items()]
+    for jobs in queues:
+        jobs.flag(again=again, is_behind=is_behind)
+    # To write one marked job again, the restore has to ignore the markers of all queues.
+    if any(jobs.has_doubts for jobs in queues):
+        for jobs in queues:
+            jobs.settle_others()
+
+
+class _MarkedJobs:
+    """A queue's lost jobs that have a restore marker, and what the server has under their IDs."""
+
+    def __init__(
+        self, link: RedisConnection, queue: Queue, history: QueueReplayState, file: str
+    ) -> None:
+        self._link = link
+        self._queue = queue
+        self._history = history
+        lost = [loss for loss in history.losses if loss.fate in ("lost", "added again")]
+        with keyspace.using_database(link, queue.db):
+            marks = read_restore_markers(link, queue, file).items() if lost else ()
+            marked = {*RestoreMarkers().read(marks)}
+            self._written = {*iter_written_jobs(marks)}
+            jobs = ((_identify(loss), loss) for loss in lost)
+            self._losses = {job: loss for job, loss in jobs if job.identity in marked}
+            self._hashes = restored_jobs.locate_jobs(link, queue, [*self._losses])
+        self.has_doubts = False
+
+    def flag(self, *, again: bool, is_behind: bool) -> None:
+        """Flag the jobs that are gone, unless they are known or presumed to have run."""
+        # A job that is not written again needs no pause.
+        for loss in self._losses.values():
+            loss.may_have_run = loss.was_restored = False
+        written = (job for job in self._losses if job.identity in self._written)
+        missing = [job for job in written if self._hashes[job].is_missing]
+        if not missing:
+            return
+        evidence = self._read_evidence(missing)
+        unexplained = [job for job in missing if not evidence.has_ended(*job.identity)]
+        runnable = [job for job in unexplained if _runs_once(self._losses[job])]
+        if evidence.has_counter_fallen:
+            runnable = unexplained
+        was_deleted = any(evidence.was_deleted(*job.identity) for job in runnable)
+        # Only the backup can tell whether workers have emptied the queue, once it has caught up.
+        may_be_drained = is_behind and not any(map(self._is_waiting, self._hashes.items()))
+        self.has_doubts = was_deleted or (bool(runnable) and (again or may_be_drained))
+        for job in runnable if self.has_doubts else ():
+            loss = self._losses[job]
+            loss.may_have_run = loss.has_marker = True
+            loss.was_restored = loss.was_held_job_restored = not again
+
+    def settle_others(self) -> None:
+        """Mark the jobs without doubts as restored, unless they have lost their place again."""
+        others = [job for job, loss in self._losses.items() if not loss.has_marker]
+        with keyspace.using_database(self._link, self._queue.db):
+            orphans = restored_jobs.find_damaged_jobs(
+                self._link, self._queue, others, has_evictions=False
+            )
+        for job in (job for job in others if job.id not in orphans):
+            loss = self._losses[job]
+            loss.fate = "back"
+            if (own_id := self._hashes[job].own_id) and own_id != loss.job.id:
+                loss.new_id = own_id
+
+    def _read_evidence(self, missing: Sequence[RestoredJob]) -> DeletionEvidence:
+        link, queue, history = self._link, self._queue, self._history
+        lost_ms = min(self._losses[job].time_ms for job in missing)
+        with keyspace.using_database(link, queue.db):
+            return DeletionEvidence(
+                events=restored_jobs.summarize_live_events(link, queue, (lost_ms, 0)),
+                keeps_events=history.major > LEGACY_BULL_VERSION,
+                has_counter_fallen=restored_jobs.has_counter_fallen(link, queue, history.last_id),
+            )
+
+    def _is_waiting(self, located: tuple[RestoredJob, JobHashes]) -> bool:
+        job, hashes = located
+        loss = self._losses[job]
+        return hashes.unfinished_id is not None and loss.job.state == "waiting" and _runs_once(loss)
+
+
+def _identify(loss: DeletedJob) -> RestoredJob:
+    job_id, timestamp = to_text(loss.job.id), to_text(loss.job.timestamp)
+    return RestoredJob(job_id, f"{job_id}-{timestamp}", timestamp, major=None, due_ms=0)
+
+
+def _runs_once(loss: DeletedJob) -> bool:
+    """Return whether only a run can remove a job. An active one was restored as failed."""
+    is_finished = loss.job.state in (*FINISHED_STATES, "active")
+    return not (is_finished or get_scheduler_prefix(loss.job.id))
