@@ -42,6 +42,10 @@ if TYPE_CHECKING:
 
 
 STAYS_OPEN_MESSAGE = "The loss stays open. Add --again to restore the jobs that may have run."
+STAYS_OPEN_WHILE_BEHIND_MESSAGE = (
+    "The loss stays open. Start the backup process first, since it may find that the skipped jobs "
+    "have run. If it does not close the loss, add --again to restore them."
+)
 SECOND_ROUND_MESSAGE = (
     "A job ID counter was evicted, so new jobs could overwrite older ones until this restore "
     "raised it. Searching the backup again for such jobs."
@@ -179,7 +183,7 @@ class QueueRestoreSession:
             request = by_loss.build_loss_request(loss, self._request)
             request = self._source.prepare(request, loss.point, server, self._output.warning)
             result = self._recover(request, server, loss)
-            self._suggest_acknowledging(loss, result)
+            self._suggest_acknowledging(loss, result, is_current=request.is_current)
             yield result
             if result.needs_second_pass:
                 self._output.info(
@@ -190,18 +194,19 @@ class QueueRestoreSession:
                 if second_result.values["jobs"]:
                     yield second_result
 
-    def _suggest_acknowledging(self, loss: OpenLoss, result: RestoreOutput) -> None:
+    def _suggest_acknowledging(
+        self, loss: OpenLoss, result: RestoreOutput, *, is_current: bool
+    ) -> None:
         """Say how to close a loss that stays open, so that its skipped jobs stay restorable."""
         if self._output.json or self._opts.dry_run or loss.is_quiet:
             return
+        advice = STAYS_OPEN_MESSAGE if is_current else STAYS_OPEN_WHILE_BEHIND_MESSAGE
         if not loss.is_recorded:  # it cannot be acknowledged yet
             if result.status and result.values["restored_before"]:
-                self._output.text(
-                    screen.join_sections("", screen.wrap_paragraph(STAYS_OPEN_MESSAGE))
-                )
+                self._output.text(screen.join_sections("", screen.wrap_paragraph(advice)))
             return
         if result.values["restored_before"]:
-            purpose = f"{STAYS_OPEN_MESSAGE} If you do not need them, acknowledge the loss:"
+            purpose = f"{advice} If you do not need them, acknowledge the loss:"
         elif result.has_reused_ids and not self._opts.new_ids:
             purpose = "If the status still lists the jobs that were added again, acknowledge them:"
         else:

@@ -19,7 +19,7 @@ from sturdis.errors import UsageError
 from sturdis.model import address, commands
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq import identity
-from sturdis.model.bullmq.changes import find_ends_without_add, find_finished_jobs
+from sturdis.model.bullmq.changes import JobEnd, collect_job_ends, find_finished_jobs
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
 from sturdis.model.bullmq.queues import Queue, parse_queue_name
@@ -278,8 +278,8 @@ class EventStreamSummary(Struct, frozen=True):
     """Jobs added before the reference entry and processed after it."""
     was_cleaned: bool = False
     """Whether `clean` has removed jobs since the reference entry. Its event lists no job IDs."""
-    ended: frozenset[bytes] = frozenset()
-    """The result of `find_ends_without_add` for the events after the reference entry."""
+    ends: Mapping[bytes, Sequence[JobEnd]] = {}
+    """The ends of jobs after the reference entry, even if the events are incomplete."""
 
 
 def summarize_events_since(
@@ -304,7 +304,7 @@ def summarize_events_since(
         is_complete=is_complete,
         ran=find_finished_jobs(later_events if is_complete else ()),
         was_cleaned=was_cleaned,
-        ended=find_ends_without_add(later_events),
+        ends=collect_job_ends(later_events),
     )
 
 

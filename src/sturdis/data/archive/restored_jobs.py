@@ -130,7 +130,7 @@ def summarize_live_events(
     summary = summarize_events_since(since, entries, is_untrimmed=True)
     if extent.is_untrimmed or (extent.first and event_sort_key(extent.first) <= since):
         return summary
-    return EventStreamSummary(is_complete=False, ended=summary.ended)
+    return EventStreamSummary(is_complete=False, ends=summary.ends)
 
 
 def find_damaged_jobs(

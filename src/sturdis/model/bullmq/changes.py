@@ -1,6 +1,7 @@
 """Derives job state changes from a queue's events."""
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -94,22 +95,25 @@ def get_existing_job_changes(
     return last, reused
 
 
-def find_ends_without_add(events: Iterable[Event]) -> frozenset[bytes]:
-    """Return the IDs under which a job ended that these events did not add, such as a restored one.
+class JobEnd(NamedTuple):
+    """The positions of an event that ended a job, and of the last one that generated its ID."""
 
-    Unlike in `find_finished_jobs`, that job can have got its ID after a new job was done with it.
-    """
-    new_jobs = set()
-    ended = set()
+    added: tuple[int, ...]
+    """Empty if there is none. A new job with a custom ID does the same work, and does not count."""
+    ended: tuple[int, ...]
+
+
+def collect_job_ends(events: Iterable[Event]) -> dict[bytes, list[JobEnd]]:
+    """Return where jobs finished or were removed, by ID. A restore adds jobs without an event."""
+    added: dict[bytes, tuple[int, ...]] = {}
+    ends: dict[bytes, list[JobEnd]] = {}
     for event in events:
-        # A new job with a custom ID does the same work.
         if event.job and event.kind == "added" and identity.may_be_generated(event.job):
-            new_jobs.add(event.job)
+            added[event.job] = event_sort_key(event.id)
         elif event.job and event.kind in TERMINAL_EVENTS:
-            if event.job not in new_jobs:
-                ended.add(event.job)
-            new_jobs.discard(event.job)
-    return frozenset(ended)
+            end = JobEnd(added.get(event.job, ()), event_sort_key(event.id))
+            ends.setdefault(event.job, []).append(end)
+    return ends
 
 
 def find_finished_jobs(events: Iterable[Event]) -> frozenset[bytes]:

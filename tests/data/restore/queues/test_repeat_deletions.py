@@ -70,6 +70,14 @@ def restore_as_advised(backup_env):
     assert result.returncode == OK, result.stderr
 
 
+def build_early_jobs(fate):
+    """Return a script in which three new jobs take the IDs of lost ones."""
+    if fate == "drained":
+        return build_add_script("mails", 3) + DELETIONS["drain"]
+    remove = "for (const id of '123') await queue('mails').remove(id);" * (fate == "removed")
+    return build_add_script("mails", 3, "{}") + build_finish_script("mails", 3) + remove
+
+
 @pytest.mark.parametrize("is_resumed", [False, True])
 @pytest.mark.parametrize(
     ("package", "how", "new_jobs"),
@@ -139,6 +147,50 @@ def test_jobs_that_ran_are_no_loss(backup_env, package, ran):
     assert not is_paused(backup_env)
 
 
+@pytest.mark.parametrize("ran", [0, 2, JOBS])
+@pytest.mark.parametrize("fate", ["drained", "removed", "kept"])
+def test_events_of_other_jobs_with_the_same_ids_are_ignored(backup_env, fate, ran):
+    backup_env.app(ADD_JOBS)
+    lose_everything(backup_env)
+    backup_env.app(build_early_jobs(fate))
+    backup_env.restore_losses()
+    backup_env.app(
+        build_finish_script("mails", ran)
+        + "for (const id of '12') await queue('mails').remove(id);" * (fate == "kept")
+        + DELETIONS["drain"]
+        + "await queue('mails').clean(0, 1, 'completed');" * (fate == "kept")
+    )
+    force_gap(backup_env)
+    with backup_env.backed_up():
+        losses = backup_env.status()["open_losses"]
+        assert sum(loss["jobs"] for loss in losses if loss["certain"]) == JOBS - ran
+        restore_as_advised(backup_env)
+    assert list_waiting_jobs(backup_env) == [*range(ran, JOBS)]
+
+
+def test_again_leaves_out_the_queues_that_workers_have_emptied(backup_env):
+    backup_env.app(ADD_JOBS + build_add_script("other", 5))
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("other", 5) + DELETIONS["obliterate"])
+    backup_env.server.call("XTRIM", "bull:other:events", "MAXLEN", 2)
+    force_gap(backup_env)
+    with backup_env.backed_up():
+        restore_as_advised(backup_env)
+    assert list_waiting_jobs(backup_env) == [*range(JOBS)]
+    assert backup_env.unfinished("other") == 0
+
+
+def test_jobs_that_are_not_due_come_back_without_again(backup_env):
+    backup_env.app(build_add_script("mails", 4, "{ delay: 36e6 }"))
+    lose_everything(backup_env)
+    backup_env.restore_losses()
+    backup_env.app(DELETIONS["obliterate"])
+    force_gap(backup_env)
+    assert backup_env.restore("--loss", "all")["may_have_run"] == []
+    assert backup_env.server.call("ZCARD", "bull:mails:delayed") == 4
+
+
 @pytest.mark.parametrize("package", ["bullmq", pytest.param("bull", marks=NEEDS_BULL)])
 def test_loss_stays_open_while_its_jobs_are_skipped(backup_env, package):
     backup_env.app(ADD_JOBS, package)
@@ -154,14 +206,19 @@ def test_loss_stays_open_while_its_jobs_are_skipped(backup_env, package):
     assert list_waiting_jobs(backup_env) == []
 
 
-@pytest.mark.parametrize("package", ["bullmq", pytest.param("bull", marks=NEEDS_BULL)])
-def test_jobs_that_run_after_the_second_restore_close_the_loss(backup_env, package):
+@pytest.mark.parametrize(
+    ("package", "is_resumed"),
+    [("bullmq", False), ("bullmq", True), pytest.param("bull", False, marks=NEEDS_BULL)],
+)
+def test_jobs_that_run_after_the_second_restore_close_the_loss(backup_env, package, is_resumed):
     backup_env.app(ADD_JOBS, package)
     lose_everything(backup_env)
     backup_env.restore_losses()
     backup_env.app(DELETIONS["obliterate"], package)
     force_gap(backup_env)
-    backup_env.restore("--loss", "all", exit_code=UNDETERMINED)
+    with backup_env.backed_up() if is_resumed else nullcontext():
+        backup_env.restore("--loss", "all", exit_code=UNDETERMINED)
+    force_gap(backup_env)
     backup_env.restore("--loss", "all", "--again", "--no-pause")
     backup_env.app(build_finish_script("mails", 5), package)
     restore_as_advised(backup_env)

@@ -364,6 +364,24 @@ local function set_mark(job, progress)
   table.insert(marks, progress)
 end
 
+-- After a deletion, new jobs get the same generated IDs. These fields show which events belong to
+-- a restored job: those after the queue's last event, and under its new ID if it was renamed.
+local placed_files = {}
+local function note_placement(job)
+  local file = not is_bull and job.mark:match("^%d+@%d+(@.+)$")
+  if not file then return end
+  if former_id(job) or job.seen then
+    table.insert(marks, "renamed " .. job.mark)
+    table.insert(marks, former_id(job) and "yes" or "no")
+  end
+  if placed_files[file] then return end
+  placed_files[file] = true
+  local last = redis.pcall("XREVRANGE", events, "+", "-", "COUNT", 1)
+  if last.err then return end
+  table.insert(marks, "after " .. (last[1] and last[1][1] or "0-0") .. file)
+  table.insert(marks, "yes")
+end
+
 -- The lock lasts until the worker renews it. Bull never does, once a renewal has failed.
 local LOCK_MS = is_bull and 600000 or 90000
 local function lock_job(job)
@@ -468,6 +486,7 @@ local function restore(job)
   taken[job.id], written[#written + 1] = true, job
   if job.token then write("DEL", merged_list(job.token)) end  -- or two restores could both place it
   set_mark(job, action == "stage" and "staged" or "restored")
+  if job.is_new then note_placement(job) end
   if action ~= "stage" then place_job(job) end
   return "back"
 end

@@ -90,7 +90,7 @@ class EarlierRestores:
     ) -> EarlierRestore:
         """Return whether a job was restored after its loss, and could run then."""
         is_in_doubt = blind_spot or self.has_queue(queue)
-        if not (is_in_doubt and _could_have_started(job, clock.now_ms())):
+        if not (is_in_doubt and could_have_started(job, clock.now_ms())):
             return "none"
         timestamp = as_int(to_bytes(job.fields["timestamp"]))
         matches = [
@@ -241,7 +241,8 @@ def _iter_marked_jobs(
     return RestoreMarkers().read(fields.items())
 
 
-def _could_have_started(job: JobLine, now_ms: int) -> bool:
+def could_have_started(job: JobLine, now_ms: int) -> bool:
+    """Return whether a worker can have started a job since an earlier restore."""
     # A flow is restored or skipped as a whole.
     if is_in_flow(job):
         return job.state not in FINISHED_STATES

@@ -217,7 +217,7 @@ class LostJobSearch:
         )
         file = _make_file_id(self._selected_events)
         stream_markers.check_marked_jobs(
-            self.replay.histories, target, file, again=request.again, is_behind=is_behind
+            self.replay, target, file, again=request.again, is_behind=is_behind
         )
         self._doubts = earlier.doubts
 

@@ -1,41 +1,49 @@
 """Checks the lost jobs that the server marks as restored, although the stream has not shown it."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from sturdis.access.bullmq.history import read_restore_markers
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
+from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import restored_jobs
 from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
-from sturdis.data.archive.repeat_deletions import DeletionEvidence, iter_written_jobs
+from sturdis.data.archive.repeat_deletions import (
+    DeletionEvidence,
+    RestorePlacement,
+    iter_written_jobs,
+)
 from sturdis.data.archive.restored_jobs import JobHashes, RestoredJob
+from sturdis.data.restore.queues.earlier_restores import could_have_started
 from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.job_records import DeletedJob
+from sturdis.data.restore.queues.lost_jobs import LineLoader, build_job_line
+from sturdis.data.restore.queues.replay import StreamReplay
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_text
 
 
 def check_marked_jobs(
-    histories: Mapping[Queue, QueueReplayState],
-    target: RedisConnection,
-    file: str,
-    *,
-    again: bool,
-    is_behind: bool,
+    replay: StreamReplay, target: RedisConnection, file: str, *, again: bool, is_behind: bool
 ) -> None:
     """Flag the marked jobs that may have been deleted again, and unflag the others.
 
     Raises:
         RefusedError: The user lacks permission to read a queue.
     """
-    queues = [_MarkedJobs(target, *pair, file) for pair in histories.items()]
+    queues = [_MarkedJobs(target, *pair, file) for pair in replay.histories.items()]
     for jobs in queues:
-        jobs.flag(again=again, is_behind=is_behind)
+        jobs.find_unexplained()
+    doubtful = [jobs for jobs in queues if jobs.was_deleted or (is_behind and jobs.is_emptied)]
+    # If there are such queues, `again` is the answer to them, and the others' jobs have run.
+    if again and not doubtful:
+        doubtful = [jobs for jobs in queues if jobs.unexplained]
+    for jobs in doubtful:
+        jobs.flag(replay.load, again=again)
     # To write one marked job again, the restore has to ignore the markers of all queues.
-    if any(jobs.has_doubts for jobs in queues):
-        for jobs in queues:
-            jobs.settle_others()
+    for jobs in queues if doubtful else ():
+        jobs.settle_others()
 
 
 class _MarkedJobs:
@@ -52,13 +60,21 @@ class _MarkedJobs:
             marks = read_restore_markers(link, queue, file).items() if lost else ()
             marked = {*RestoreMarkers().read(marks)}
             self._written = {*iter_written_jobs(marks)}
+            self._placement = RestorePlacement.parse(marks)
             jobs = ((_identify(loss), loss) for loss in lost)
             self._losses = {job: loss for job, loss in jobs if job.identity in marked}
             self._hashes = restored_jobs.locate_jobs(link, queue, [*self._losses])
-        self.has_doubts = False
+        self.unexplained: list[RestoredJob] = []
+        """The jobs that are gone, although no event shows that they have run."""
+        self.was_deleted = False
 
-    def flag(self, *, again: bool, is_behind: bool) -> None:
-        """Flag the jobs that are gone, unless they are known or presumed to have run."""
+    @property
+    def is_emptied(self) -> bool:
+        """Whether no job is left waiting. Only the backup can tell if workers took them all."""
+        return bool(self.unexplained) and not any(map(self._is_waiting, self._hashes.items()))
+
+    def find_unexplained(self) -> None:
+        """Set `unexplained` and `was_deleted`, and unflag all marked jobs."""
         # A job that is not written again needs no pause.
         for loss in self._losses.values():
             loss.may_have_run = loss.was_restored = False
@@ -67,18 +83,22 @@ class _MarkedJobs:
         if not missing:
             return
         evidence = self._read_evidence(missing)
-        unexplained = [job for job in missing if not evidence.has_ended(*job.identity)]
-        runnable = [job for job in unexplained if _runs_once(self._losses[job])]
-        if evidence.has_counter_fallen:
-            runnable = unexplained
-        was_deleted = any(evidence.was_deleted(*job.identity) for job in runnable)
-        # Only the backup can tell whether workers have emptied the queue, once it has caught up.
-        may_be_drained = is_behind and not any(map(self._is_waiting, self._hashes.items()))
-        self.has_doubts = was_deleted or (bool(runnable) and (again or may_be_drained))
-        for job in runnable if self.has_doubts else ():
-            loss = self._losses[job]
-            loss.may_have_run = loss.has_marker = True
-            loss.was_restored = loss.was_held_job_restored = not again
+        self.unexplained = [
+            job
+            for job in missing
+            if evidence.has_counter_fallen or _runs_once(self._losses[job])
+            if not evidence.may_have_ended(*job.identity)
+        ]
+        self.was_deleted = any(evidence.was_deleted(*job.identity) for job in self.unexplained)
+
+    def flag(self, load: LineLoader, *, again: bool) -> None:
+        """Flag the unexplained jobs, so that those which may have run need `again`."""
+        now_ms = clock.now_ms()
+        for loss in map(self._losses.__getitem__, self.unexplained):
+            loss.has_marker = True
+            if not self.was_deleted or could_have_started(build_job_line(loss.job, load), now_ms):
+                loss.may_have_run = True
+                loss.was_restored = loss.was_held_job_restored = not again
 
     def settle_others(self) -> None:
         """Mark the jobs without doubts as restored, unless they have lost their place again."""
@@ -99,6 +119,7 @@ class _MarkedJobs:
         with keyspace.using_database(link, queue.db):
             return DeletionEvidence(
                 events=restored_jobs.summarize_live_events(link, queue, (lost_ms, 0)),
+                placement=self._placement,
                 keeps_events=history.major > LEGACY_BULL_VERSION,
                 has_counter_fallen=restored_jobs.has_counter_fallen(link, queue, history.last_id),
             )

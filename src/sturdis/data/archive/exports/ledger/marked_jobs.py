@@ -34,7 +34,11 @@ from sturdis.data.archive.exports.ledger.repeat_losses import (
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.orphans import find_next_export
 from sturdis.data.archive.exports.records import ExportQueueState, RecordedLoss, ServerCounters
-from sturdis.data.archive.repeat_deletions import DeletionEvidence, iter_written_jobs
+from sturdis.data.archive.repeat_deletions import (
+    DeletionEvidence,
+    RestorePlacement,
+    iter_written_jobs,
+)
 from sturdis.data.archive.restored_jobs import RestoredJob
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
@@ -182,8 +186,10 @@ def _find_deleted_jobs(
         # The jobs that were added before the loss was noticed can have the IDs of lost ones.
         was_emptied = loss.kind in ("flush", "restart", "obliterate")
         start = () if was_emptied and live.read_progress(conn, queue).is_untrimmed else since
+        marks = history.read_restore_markers(conn, queue, loss.file)
         evidence = DeletionEvidence(
             events=restored_jobs.summarize_live_events(conn, queue, start),
+            placement=RestorePlacement.parse(marks.items()),
             keeps_events=True,
             has_counter_fallen=False,  # see `_adopt_if_obliterated`
         )

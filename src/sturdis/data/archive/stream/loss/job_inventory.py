@@ -20,7 +20,11 @@ from sturdis.data.archive.losses import (
     LostQueue,
     QueueGapComparison,
 )
-from sturdis.data.archive.repeat_deletions import DeletionEvidence, iter_written_jobs
+from sturdis.data.archive.repeat_deletions import (
+    DeletionEvidence,
+    RestorePlacement,
+    iter_written_jobs,
+)
 from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, SnapshotKey
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
 from sturdis.model.bullmq import identity
@@ -456,7 +460,9 @@ class JobInventory:
         if lost.last_event and self.events_since(queue, lost.last_event).has_entry:
             lost.clear()  # the whole queue was restored, regardless of what has run since
             return
-        if not lost.has_older_marks:
+        if lost.has_older_marks:
+            self._subtract_ended_jobs(lost, [*self.iter_marks(queue)])
+        else:
             self.subtract_marked_jobs(lost, [*self.iter_marks(queue)])
         stuck_ids = lost.stuck_ids
         stuck_schedulers = {*filter(None, map(losses.get_scheduler_prefix, stuck_ids))}
@@ -469,31 +475,46 @@ class JobInventory:
 
     def subtract_marked_jobs(self, lost: LostQueue, marks: Sequence[tuple[bytes, bytes]]) -> None:
         """Apply restore markers to `lost`, except those of jobs that were deleted again."""
-        deleted = self._find_jobs_deleted_again(lost, marks)
+        deleted = set()
+        if gone := self._list_gone_jobs(lost, marks):
+            evidence = self._collect_evidence(lost, marks, gone)
+            deleted = {job for job in gone if evidence.was_deleted(*job)}
         lost.apply_restore_markers(
             mark for mark in marks if losses.parse_restore_marker(mark[0]) not in deleted
         )
         # The evidence may be gone after the next gap.
         lost.has_older_marks |= bool(deleted)
 
-    def _find_jobs_deleted_again(
+    def _subtract_ended_jobs(self, lost: LostQueue, marks: Sequence[tuple[bytes, bytes]]) -> None:
+        """Apply markers that may be stale to `lost`, if the events show that their jobs ended."""
+        if gone := self._list_gone_jobs(lost, marks):
+            evidence = self._collect_evidence(lost, marks, gone)
+            for job in (job for job in gone if evidence.has_ended(*job)):
+                lost.mark_present(*job)
+
+    def _list_gone_jobs(
         self, lost: LostQueue, marks: Iterable[tuple[bytes, bytes]]
-    ) -> set[tuple[bytes, int]]:
-        queue = lost.queue
-        written = iter_written_jobs(marks)
-        gone = [job for job in written if lost.is_missing(*job) and not self._has_job(queue, *job)]
-        if not gone:
-            return set()
+    ) -> list[tuple[bytes, int]]:
+        """Return the lost jobs that have a marker, and are not here."""
+        missing = (job for job in iter_written_jobs(marks) if lost.is_missing(*job))
+        return [job for job in missing if not self._has_job(lost.queue, *job)]
+
+    def _collect_evidence(
+        self,
+        lost: LostQueue,
+        marks: Iterable[tuple[bytes, bytes]],
+        gone: Iterable[tuple[bytes, int]],
+    ) -> DeletionEvidence:
         since = lost.last_event or lost.event_before_deletion
         # A restore from an older file raises the counter less.
         numbers = [int(job) for job, _timestamp in gone if identity.may_be_generated(job)]
         restored_counter = min(lost.last_id, max(numbers, default=1))
-        evidence = DeletionEvidence(
-            events=self.events_since(queue, since) if since else EventStreamSummary(),
+        return DeletionEvidence(
+            events=self.events_since(lost.queue, since) if since else EventStreamSummary(),
+            placement=RestorePlacement.parse(marks),
             keeps_events=bool(since),
-            has_counter_fallen=self.get_id_counter(queue) < restored_counter,
+            has_counter_fallen=self.get_id_counter(lost.queue) < restored_counter,
         )
-        return {job for job in gone if evidence.was_deleted(*job)}
 
     def _has_job(self, queue: Queue, job: bytes, timestamp: int) -> bool:
         """Return whether a restored job is here under either ID, or has a successor."""
