@@ -140,8 +140,21 @@ def record_replaced_jobs(
     Raises:
         RefusedError: The user lacks permission to write the history key.
     """
+    _write_marks(link, queue, jobs, "HSET", "replaced")
+
+
+def record_skipped_jobs(
+    link: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]]
+) -> None:
+    """Like `record_replaced_jobs`, but the jobs stay lost, and keep any marker that they have."""
+    _write_marks(link, queue, jobs, "HSETNX", "skipped")
+
+
+def _write_marks(
+    link: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]], verb: str, value: str
+) -> None:
     key = queue.key(HISTORY_KEY)
-    if marks := [("HSET", key, to_bytes("@".join(job)), "replaced") for job in jobs]:
+    if marks := [(verb, key, to_bytes("@".join(job)), value) for job in jobs]:
         with keyspace.using_database(link, queue.db):
             execute_pipeline(link, [*marks, ("EXPIRE", key, HISTORY_TTL_SECONDS)])
 

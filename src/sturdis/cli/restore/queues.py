@@ -40,7 +40,7 @@ from sturdis.data.restore.queues.outcomes import (
     RestoreDoubts,
     SearchResult,
 )
-from sturdis.data.restore.queues.run import LostJobSource, mark_restored
+from sturdis.data.restore.queues.run import LostJobSource, mark_restored, mark_skipped
 from sturdis.errors import OK, UNDETERMINED, ArchiveError, SturdisError
 from sturdis.model.bullmq.queues import Queue, queue_from_base, queue_to_dict
 from sturdis.model.bullmq.text import to_bytes
@@ -131,6 +131,8 @@ def recover(
             )
             is_racing = not dry_run and any(queue.has_lost_counter for queue in recovery.outcomes)
             has_reused_ids = any(queue.added_again for queue in recovery.outcomes)
+            if has_reused_ids and not dry_run:
+                mark_skipped(server, recovery.outcomes)
             result = dataclasses.replace(
                 result, status=status, needs_second_pass=is_racing, has_reused_ids=has_reused_ids
             )

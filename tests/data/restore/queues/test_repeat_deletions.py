@@ -181,6 +181,19 @@ def test_again_leaves_out_the_queues_that_workers_have_emptied(backup_env):
     assert backup_env.unfinished("other") == 0
 
 
+def test_skipped_duplicate_stays_skipped_after_the_newer_job_has_run(backup_env):
+    options = "{ deduplication: { id: 'report' }, removeOnComplete: true }"
+    backup_env.app(f"await queue('mails').add('job', {{ lost: 0 }}, {options});")
+    lose_everything(backup_env)
+    backup_env.app(build_add_script("mails", 1, options))
+    restore_as_advised(backup_env)
+    backup_env.app(build_finish_script("mails", 1))
+    args = ("--queue", "mails", "--to", "before:flushall")
+    assert backup_env.restore(*args)["jobs"] == 0
+    backup_env.restore(*args, "--new-ids")
+    assert list_waiting_jobs(backup_env) == [0]
+
+
 def test_jobs_that_are_not_due_come_back_without_again(backup_env):
     backup_env.app(build_add_script("mails", 4, "{ delay: 36e6 }"))
     lose_everything(backup_env)

@@ -122,7 +122,8 @@ local function classify(job)
     if seen == "restored" or seen == "held" then return "before" end
     if not seen and is_known_file(job.file) then return is_plan and "unmarked" or "before" end
   end
-  if job.deduplication ~= "" and (seen == "replaced" and not again or is_duplicate(job)) then
+  local was_duplicate = (seen == "replaced" or seen == "skipped") and not again
+  if job.deduplication ~= "" and (was_duplicate or is_duplicate(job)) then
     return "duplicate"
   end
   if are_ids_free or not is_used and call("EXISTS", base .. id) == 0 then

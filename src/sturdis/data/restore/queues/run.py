@@ -1,13 +1,14 @@
 """The interface that `restore --queue` and `--all-queues` use to find lost jobs."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
 from sturdis.access.bullmq import history
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.interface import Backup, BackupKind
 from sturdis.data.restore.fetching import ProgressCallback
@@ -20,7 +21,7 @@ from sturdis.data.restore.queues.outcomes import (
 )
 from sturdis.model.bullmq.queues import Queue
 
-__all__ = ["LostJobSource", "QueueRestoreRequest", "create_source", "mark_restored"]
+__all__ = ["LostJobSource", "QueueRestoreRequest", "create_source", "mark_restored", "mark_skipped"]
 
 
 class LostJobSource(Protocol):
@@ -88,6 +89,14 @@ def mark_restored(link: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]
             ):
                 for file in outcome.files:
                     history.record_restored_file(master, outcome.queue, file)
+
+
+def mark_skipped(server: ConnectedServer, outcomes: Sequence[QueueRestoreOutcome]) -> None:
+    """Record the jobs that were added again, since a finished duplicate leaves no trace."""
+    with suppress(RefusedError), server.link() as link, Masters(link) as masters:
+        for outcome in outcomes:
+            master = masters.get_connection(outcome.queue)
+            history.record_skipped_jobs(master, outcome.queue, outcome.added_again)
 
 
 def create_source(backup: Backup, address: str) -> LostJobSource:
