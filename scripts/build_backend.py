@@ -1,14 +1,13 @@
 """A flit_core build backend that patches the wheel; see docs/decisions/program.md.
 
-It adds type stubs for the documented modules that have moved. On musl, it leaves out the
-dependencies that have no wheel there, since no environment marker tells Alpine from Debian.
+On musl, it leaves out the dependencies that have no wheel there, since no environment marker tells
+Alpine from Debian.
 """
 
 import base64
 import hashlib
 import re
 import sysconfig
-import tomllib
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -31,8 +30,6 @@ GLIBC_DEPENDENCY_PATTERN = re.compile(rb"(?m)^Requires-Dist: (?:pyrage|valkeylit
 
 IS_MUSL = "musl" in (sysconfig.get_config_var("HOST_GNU_TYPE") or "")
 
-COMPAT_DIR = Path(__file__).parent.parent / "src/sturdis/former"
-
 
 def prepare_metadata_for_build_wheel(metadata_directory: str, *more: Any, **named: Any) -> str:
     """Write the wheel metadata, omitting glibc-only dependencies on musl."""
@@ -49,55 +46,32 @@ prepare_metadata_for_build_editable = prepare_metadata_for_build_wheel
 def build_wheel(wheel_directory: str, *more: Any, **named: Any) -> str:
     """Build the wheel."""
     name = buildapi.build_wheel(wheel_directory, *more, **named)
-    _patch_wheel(Path(wheel_directory, name), _build_stubs())
+    _patch_wheel(Path(wheel_directory, name))
     return name
 
 
 def build_editable(wheel_directory: str, *more: Any, **named: Any) -> str:
     """Build an editable wheel for `pip install -e`."""
     name = buildapi.build_editable(wheel_directory, *more, **named)
-    _patch_wheel(Path(wheel_directory, name), {})
+    _patch_wheel(Path(wheel_directory, name))
     return name
 
 
-def _build_stubs() -> dict[str, str]:
-    """Return the files of a partial stub package (PEP 561), by their paths in the wheel."""
-    homes = tomllib.loads((COMPAT_DIR / "moved/packages.toml").read_text())
-    files = {
-        "sturdis-stubs/py.typed": "partial\n",
-        "sturdis-stubs/__init__.pyi": "__version__: str\n",
-    }
-    for module in re.findall(r"(?m)^sturdis\.(.*)", (COMPAT_DIR / "documented.txt").read_text()):
-        paths = {module: module.replace(".", "/")}
-        if package := module.rpartition(".")[0]:
-            paths[package] = f"{package}/__init__"
-        for name, path in paths.items():
-            (home,) = homes[name]
-            files[f"sturdis-stubs/{path}.pyi"] = f"from sturdis.{home} import *\n"
-    return files
-
-
-def _patch_wheel(path: Path, added: dict[str, str]) -> None:
-    """Add files to a wheel, change its metadata on musl, and update its RECORD."""
+def _patch_wheel(path: Path) -> None:
+    """On musl, change the metadata of a wheel, and update its RECORD."""
+    if not IS_MUSL:
+        return
     with zipfile.ZipFile(path) as wheel:
         files = {entry: wheel.read(entry) for entry in wheel.infolist()}
     metadata, record = (
         next(entry for entry in files if entry.filename.endswith(f".dist-info/{end}"))
         for end in ("METADATA", "RECORD")
     )
-    listing = files.pop(record)
-
-    if IS_MUSL:
-        before = files[metadata]
-        files[metadata] = GLIBC_DEPENDENCY_PATTERN.sub(b"", before)
-        listing = listing.replace(_format_record_hash(before), _format_record_hash(files[metadata]))
-    for name, text in added.items():
-        entry = zipfile.ZipInfo(name, metadata.date_time)
-        entry.external_attr = metadata.external_attr
-        files[entry] = text.encode()
-        listing += b"%s,%s\n" % (name.encode(), _format_record_hash(files[entry]))
-
-    files[record] = listing
+    before = files[metadata]
+    files[metadata] = GLIBC_DEPENDENCY_PATTERN.sub(b"", before)
+    files[record] = files[record].replace(
+        _format_record_hash(before), _format_record_hash(files[metadata])
+    )
     with zipfile.ZipFile(path, "w") as wheel:
         for entry, content in files.items():
             wheel.writestr(entry, content)

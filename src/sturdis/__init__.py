@@ -3,8 +3,4 @@
 The library is `sturdis.api`. docs/architecture.md explains the other packages.
 """
 
-from sturdis import former
-
 __version__ = "0.8.0"
-
-former.install()

@@ -10,7 +10,6 @@ import pytest
 from sturdis.cli import main
 from sturdis.cli.shared import help as layout
 from sturdis.cli.shared import suggestions
-from sturdis.cli.shared.former_names import list_current_names
 from sturdis.cli.shared.usage import load_usage_entries
 from tests.documents import ROOT
 
@@ -42,7 +41,7 @@ def get_options(ctx):
 
 
 def get_option_names(ctx):
-    return {name for param in get_options(ctx) for name in list_current_names(param)}
+    return {name for param in get_options(ctx) for name in param.opts}
 
 
 def run_cli(capsys, *args):

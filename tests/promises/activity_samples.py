@@ -177,7 +177,7 @@ def _removal_record(build):
         for state in ("delayed", "waiting"):
             export = ("--export", f"removed-{state}.jsonl")
             build.run("queues", "remove", jobs.QUEUE, "--state", state, "--yes", *export)
-        build.run("queues", "restore", "removed-waiting.jsonl", "--yes", "--release", "6")
+        build.run("queues", "restore", "removed-waiting.jsonl", "--yes", "--bullmq-version", "6")
         with redis.Redis.from_url(url, decode_responses=True) as client:
             record = client.hgetall(REMOVAL_RECORD)
     (build.folder / "removal-record.json").write_text(json.dumps(record))

@@ -42,7 +42,7 @@ def _encrypted_archive(build, recipient):
             url = variables["REDIS_URL"]
             jobs.wait_for_archive(url)
             jobs.wait_for_archive(url)  # the first write may be in the snapshot
-            build.run("archive", "prove", url, "encrypted", *EMBEDDED, *keys, *recipient)
+            build.run("archive", "test", url, "encrypted", *EMBEDDED, *keys, *recipient)
             build.expect("encrypted", jobs.contents(url))
     build.expect("encrypted-list", build.json("archive", "list", "encrypted", *KEYS))
     shutil.rmtree(build.folder / "archived")
@@ -63,7 +63,7 @@ def _archive_with_accidents(build):
         jobs.wait_for_archive(url)
         wait_until((build.folder / "accidents/lost-jobs.json.zst").exists, "the loss is recorded")
     assert any(build.folder.glob("accidents/accidents/**/*.zst"))
-    build.expect("accidents-log", build.run("archive", "log", "accidents", "--accidents").stdout)
+    build.expect("accidents-log", build.run("archive", "log", "accidents", "--losses").stdout)
     shutil.rmtree(build.folder / "archived")
     shutil.copytree(build.folder / "accidents", build.folder / "accepted")
     build.run("archive", "accept", "accepted")
@@ -112,9 +112,11 @@ def _exports_with_flush(build, store, *keys):
         jobs.add(url)
         with build.started("archive", "run", "--exports", "--every", "1", url, store, *keys):
             wait_for_export()
-            build.run("queues", "retry", jobs.QUEUE, "--yes", "--no-export", "--release", "6")
+            build.run(
+                "queues", "retry", jobs.QUEUE, "--yes", "--no-export", "--bullmq-version", "6"
+            )
             build.expect(store, jobs.contents(url))
             wait_for_export()
-            build.run("archive", "prove", url, store, *EMBEDDED, *keys)
+            build.run("archive", "test", url, store, *EMBEDDED, *keys)
             build.run("cli", "flushall")
             wait_for_export()

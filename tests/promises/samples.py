@@ -127,7 +127,9 @@ def _folder_and_copy(build):
     with build.up("--data", "single", *EMBEDDED) as variables:
         jobs.add(variables["REDIS_URL"])
         if build.has("queues"):
-            build.run("queues", "pause", jobs.QUEUE, "--why", "mail is down", "--release", "6")
+            build.run(
+                "queues", "pause", jobs.QUEUE, "--reason", "mail is down", "--bullmq-version", "6"
+            )
     shutil.copytree(build.folder / "single", build.folder / "repaired")
     with build.up("--data", "single", *EMBEDDED) as variables:
         build.run("copy", "copy")
@@ -206,7 +208,7 @@ def _changes(build):
         build.run("cli", "zrem", f"bull:{jobs.QUEUE}:prioritized", "5")
         build.expect("changed", jobs.contents(variables["REDIS_URL"]))
         for task, *options in (("retry",), ("promote",), ("repair", "--lost-jobs", "drop")):
-            saved = ("--export", f"undo-{task}.jsonl", "--yes", "--release", "6")
+            saved = ("--export", f"undo-{task}.jsonl", "--yes", "--bullmq-version", "6")
             build.run("queues", task, jobs.QUEUE, *options, *saved)
 
 
@@ -216,7 +218,7 @@ def _periodic_exports(build):
         jobs.add(url)
         build.expect("exports", jobs.contents(url))
         with build.started("archive", "run", "--exports", url, "exports") as archiver:
-            while build.attempt("archive", "prove", url, "exports", *EMBEDDED).returncode:
+            while build.attempt("archive", "test", url, "exports", *EMBEDDED).returncode:
                 assert archiver.poll() is None
                 time.sleep(0.2)
 

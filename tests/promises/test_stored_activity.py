@@ -59,7 +59,9 @@ def test_job_that_was_restored_once_is_not_restored_again(stored):
         with redis.Redis.from_url(variables["REDIS_URL"]) as client:
             client.hset(REMOVAL_RECORD, mapping=record)
         for state in ("delayed", "waiting"):
-            stored.run("queues", "restore", f"removed-{state}.jsonl", "--yes", "--release", "6")
+            stored.run(
+                "queues", "restore", f"removed-{state}.jsonl", "--yes", "--bullmq-version", "6"
+            )
         actual = filter_job_keys(jobs.contents(variables["REDIS_URL"]))
     assert sorted(actual) == [f"bull:{jobs.QUEUE}:4", f"bull:{jobs.QUEUE}:delayed"]
 

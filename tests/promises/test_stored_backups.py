@@ -51,7 +51,7 @@ def test_index_of_losses_is_read(stored):
     store = FolderStore(stored.folder / "accidents")
     ((name,),) = deletion_index.list_index_objects(store).values()
     assert len(deletion_index.load(store, name).traces) == 2
-    log = stored.run("archive", "log", "accidents", "--accidents").stdout
+    log = stored.run("archive", "log", "accidents", "--losses").stdout
     stored.hold(find_differences(stored.expected("accidents-log"), log, "log"))
 
 

@@ -102,7 +102,7 @@ def test_drill_run_is_reported_as_before(stored):
 def test_exported_jobs_are_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         for export in sorted(stored.folder.glob("export-*.jsonl")):
-            stored.run("queues", "restore", export, "--yes", "--release", "6")
+            stored.run("queues", "restore", export, "--yes", "--bullmq-version", "6")
         actual = jobs.contents(variables["REDIS_URL"])
     stored.hold(find_differences(filter_job_keys(stored.expected("export")), actual, "export"))
 
@@ -118,7 +118,7 @@ def test_export_of_whole_queues_is_restored_field_for_field(stored):
 @for_releases_with("changed")
 def test_undoes_queue_repair_made_by_earlier_release(stored):
     with stored.up("--data", "changed", *EMBEDDED) as variables:
-        stored.run("queues", "restore", "undo-repair.jsonl", "--yes", "--release", "6")
+        stored.run("queues", "restore", "undo-repair.jsonl", "--yes", "--bullmq-version", "6")
         actual = jobs.contents(variables["REDIS_URL"])
     dropped = f"bull:{jobs.QUEUE}:5"
     stored.hold(find_differences({dropped: stored.expected("changed")[dropped]}, actual, "changed"))
@@ -129,7 +129,13 @@ def test_restores_undo_files_of_retry_and_promote(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         for task in ("retry", "promote"):
             stored.run(
-                "queues", "restore", f"undo-{task}.jsonl", "--again", "--yes", "--release", "6"
+                "queues",
+                "restore",
+                f"undo-{task}.jsonl",
+                "--again",
+                "--yes",
+                "--bullmq-version",
+                "6",
             )
         actual = jobs.contents(variables["REDIS_URL"])
     keys = [f"bull:{jobs.QUEUE}:{name}" for name in ("2", "own-id", "4", "failed", "delayed")]

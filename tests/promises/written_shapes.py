@@ -27,15 +27,15 @@ REPLICATION_ID = "0123456789abcdef" * 2 + "01234567"
 
 QUEUE_COMMANDS = (
     "export -o export-whole.jsonl",
-    "pause mails --why test --release 6",
+    "pause mails --reason test --bullmq-version 6",
     "resume mails",
-    "repair mails --lost-jobs drop --yes --release 6 --export export-repair.jsonl",
+    "repair mails --lost-jobs drop --yes --bullmq-version 6 --export export-repair.jsonl",
     "remove mails --state waiting --yes --export export-waiting.jsonl",
     "remove mails --state delayed --yes --export export-delayed.jsonl",
-    "restore export-delayed.jsonl --yes --release 6",
-    "promote mails --yes --release 6 --export export-promote.jsonl",
-    "retry mails --yes --release 6 --export export-retry.jsonl",
-    "restore export-whole.jsonl --new-ids --yes --release 6",
+    "restore export-delayed.jsonl --yes --bullmq-version 6",
+    "promote mails --yes --bullmq-version 6 --export export-promote.jsonl",
+    "retry mails --yes --bullmq-version 6 --export export-retry.jsonl",
+    "restore export-whole.jsonl --new-ids --yes --bullmq-version 6",
 )
 
 

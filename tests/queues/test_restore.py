@@ -199,13 +199,12 @@ def test_repeated_filter_is_rejected_instead_of_widening_a_removal(link, option)
     assert "given 2 times" in result.stderr
 
 
-@pytest.mark.parametrize("option", ["--since", "--failed-since"])
 @pytest.mark.parametrize("ages", [("1h", "7d"), ("7d", "1h")])
-def test_removes_only_jobs_within_every_given_period(link, option, ages):
+def test_removes_only_jobs_within_every_given_period(link, ages):
     now_ms = clock.now_ms()
     add(link, 1, timestamp=now_ms - 86_400_000)
     add(link, 2, timestamp=now_ms)
-    filters = ("--state", "waiting", option, ages[0], "--since", ages[1])
+    filters = ("--state", "waiting", "--since", ages[0], "--since", ages[1])
     assert queues(link, "remove", "mails", *filters, "--no-export", "--yes").returncode == 0
     assert get_waiting_ids(link) == [1]
 

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sturdis.former.findings import commands_last
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.pasteable import neutralize_commands, split_commands, wrap_line
 
@@ -14,24 +13,21 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize(
-    ("advice", "lines"),
+    ("advice", "commands"),
     [
-        ("sturdis verify    shows it", ["sturdis verify", "  shows it"]),
-        (
-            "fix the server's disk, then sturdis doctor",
-            ["fix the server's disk, then sturdis doctor"],
-        ),
-        ("sturdis up; or wait", ["sturdis up", "  or wait"]),
+        ("sturdis verify    shows it", ["sturdis verify"]),
+        ("fix the server's disk, then sturdis doctor", ["sturdis doctor"]),
+        ("sturdis up; or wait", ["sturdis up"]),
         (
             "kubectl get pods    lists them; then sturdis apply. It asks",
-            ["kubectl get pods", "  lists them; then sturdis apply", "  It asks"],
+            ["kubectl get pods", "sturdis apply"],
         ),
-        ("wait: `sturdis up` starts it, too", ["wait: `sturdis up` starts it, too"]),
-        ("no command\n\n  here", ["no command", "", "  here"]),
+        ("wait: `sturdis up` starts it, too", []),
+        ("no command", []),
     ],
 )
-def test_prose_and_commands_get_separate_lines(advice, lines):
-    assert commands_last(advice).split("\n") == lines
+def test_commands_are_told_apart_from_prose(advice, commands):
+    assert [command for _prose, command in split_commands(advice) if command] == commands
 
 
 @given(
@@ -59,7 +55,7 @@ def test_prose_and_commands_get_separate_lines(advice, lines):
 )
 def test_user_supplied_name_cannot_split_a_command(pieces):
     command = DEFAULT_COMMANDS.sturdis("queues retry", "".join(pieces), "7")
-    assert commands_last(f"{command}    retries them") == f"{command}\n  retries them"
+    assert next(split_commands(f"{command}    retries them")) == ("", command)
 
 
 PIECES = (

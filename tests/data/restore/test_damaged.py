@@ -9,8 +9,8 @@ import pytest
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.segments import parse_object
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.former.backups import read_object
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
 from tests.support.running import error_code, extract_commands, sturdis
 from tests.support.servers import LOOPBACK, start_server
@@ -24,7 +24,8 @@ def truncate_segment(archive, key):
     store = open_store(str(archive))
     (chain,) = layout.group_chains(store.objects())
     for stored in chain.segments:
-        if any(key in segment.body for segment in read_object(store, chain, stored)):
+        name = chain.segment_name(stored)
+        if any(key in segment.body for segment in parse_object(name, stored, store.read(name))):
             path = archive / chain.segment_name(stored)
             path.write_bytes(path.read_bytes()[:-4])
 

@@ -124,11 +124,11 @@ def test_ignore_rule_applies_only_to_matching_findings(rule, left):
 
 
 @pytest.mark.pure
-def test_queue_rule_excludes_server_problems_and_accepts_former_ids():
+def test_queue_rule_excludes_server_problems():
     report = Diagnoses("x", [make_diagnosis("memory.maxmemory")], ())
     assert apply_ignore_rules(report, ignore.parse(["memory.maxmemory:*"])).exit_status == 1
     assert (
-        apply_ignore_rules(report, ignore.parse(["maxmemory.unset"])).counts
+        apply_ignore_rules(report, ignore.parse(["memory.maxmemory"])).counts
         == "no problems, 1 ignored"
     )
 

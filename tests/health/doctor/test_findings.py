@@ -4,8 +4,6 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from sturdis.former import findings
-from sturdis.former.findings import Entry
 from sturdis.model.commands import Commands
 from sturdis.model.facts import OldSnapshot
 from sturdis.text.pasteable import wrap_line
@@ -41,23 +39,3 @@ def test_commands_that_need_each_other_stay_on_one_line():
     )
     for command in (copied, moved, f"{copied} && {COMMANDS.redis('bgsave')}"):
         assert command in wrap_line(f"{command}    just before the next restart", 40)[0]
-
-
-def test_public_report_function_wraps_and_ends_with_worst_problem():
-    long = "Without it a crash loses every job since the last snapshot, or all of them. " * 2
-    passed = Entry("pass", "ping", "PING is answered with PONG", "PONG after 1.0ms")
-    worst = Entry(
-        label="fail",
-        id="persistence.appendonly",
-        text="it is off",
-        seen="appendonly no",
-        why=long,
-        do="turn it on",
-    )
-    text = findings.report(
-        "redis://h:1", "1 check passed, 1 failed", [passed, "note: " + long], [worst]
-    )
-    assert max(map(len, text.splitlines())) <= 80
-    assert text.startswith("redis://h:1\n\n1 check passed, 1 failed\n\npass[ping]: PING is")
-    assert text.endswith("\n  do:   turn it on")
-    assert "\n\nfail[persistence.appendonly]: it is off\n  seen: appendonly no\n  why:  W" in text

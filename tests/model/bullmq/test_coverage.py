@@ -51,7 +51,6 @@ def test_every_queue_search_reports_coverage():
     assert searches.keys() == {
         "access/metrics/source.py",
         "data/archive/ownership/fingerprints.py",
-        "former/searches.py",
     }
 
 

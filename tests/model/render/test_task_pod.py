@@ -137,9 +137,8 @@ def build_pod_command(line):
     ("line", "sent"),
     [
         ("archive list --json", f"archive list --json -- {STORE}"),
-        ("archive prove", f"archive prove {OWN} -- {STORE}"),
-        ("archive test", f"archive prove {OWN} -- {STORE}"),
-        ("archive log --losses", f"archive log --accidents -- {STORE}"),
+        ("archive test", f"archive test {OWN} -- {STORE}"),
+        ("archive log --losses", f"archive log --losses -- {STORE}"),
         ("restore --all-queues", f"restore --all-queues {OWN} -- {STORE}"),
         (
             "archive missing --since 1h",

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.archive.options import store_options
-from sturdis.cli.shared.former_names import RenamedOption
 from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -25,9 +24,7 @@ if TYPE_CHECKING:
 @click.command("log", cls=SturdisCommand)
 @click.option(
     "--losses",
-    "--accidents",
     "accidents",
-    cls=RenamedOption,
     is_flag=True,
     help="Show only bulk deletions, such as an obliterate or a flush.",
 )

@@ -70,7 +70,6 @@ def finding_to_dict(diagnosis: Diagnosis) -> dict[str, object]:
     """Convert a finding to a JSON-serializable dict."""
     return {
         "id": diagnosis.id,
-        "former_ids": list(diagnosis.former_ids),
         "severity": diagnosis.severity.value,
         "wrong_now": diagnosis.is_active_problem,
         "over": diagnosis.is_over,

@@ -141,8 +141,6 @@ def _build_filter_options() -> "Sequence[Callable[[Any], Any]]":
             metavar="TIME",
             help="Match jobs whose last attempt failed at or before this time.",
         ),
-        # The old name of --since.
-        click.option("--failed-since", type=AGE, multiple=True, metavar="AGE", hidden=True),
     )
 
 
@@ -160,7 +158,6 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
             since: Sequence[float],
             data: Sequence[str] = (),
             contains: Sequence[str] = (),
-            failed_since: Sequence[float] = (),
             signature: str | None = None,
             failed_after: float | None = None,
             failed_before: float | None = None,
@@ -173,7 +170,7 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
                 where=where_,
                 reason=reason or "",
                 name=name or "",
-                since=min((*since, *failed_since), default=None),  # a job must match every filter
+                since=min(since, default=None),  # a job must match every filter
                 data=data,
                 contains=contains,
                 signature=signature or "",

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.cli.shared.former_names import RenamedOption
 from sturdis.cli.shared.options import (
     ClusterOptions,
     Command,
@@ -34,9 +33,7 @@ if TYPE_CHECKING:
 
 bullmq_version_option = click.option(
     "--bullmq-version",
-    "--release",
     "release",
-    cls=RenamedOption,
     type=click.IntRange(3, 6),
     metavar="N",
     help="Major BullMQ version, if it cannot be detected. If you use several, pass the oldest.",

@@ -10,7 +10,6 @@ from sturdis.cli.queues.options import (
     server_options,
 )
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.former_names import RenamedOption
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -20,9 +19,7 @@ from sturdis.errors import CHECK_FAILED, OK
 @click.command("pause", cls=TargetCommand)
 @click.option(
     "--reason",
-    "--why",
     "why",
-    cls=RenamedOption,
     default="",
     metavar="TEXT",
     help="Record a reason for the pause, shown in the queue list.",

@@ -22,7 +22,6 @@ from sturdis.cli.queues.options import (
 )
 from sturdis.cli.shared import progress as live_progress
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.former_names import RenamedOption
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -75,9 +74,7 @@ MAX_STEPS_SHOWN = 12
 )
 @click.option(
     "--unverified-keys",
-    "--unproven-keys",
     "unproven_keys",
-    cls=RenamedOption,
     type=click.Choice(["drop"]),
     help="Delete keys in the given queues that look like leaks but may belong to another program.",
 )

@@ -16,7 +16,6 @@ from sturdis.cli.restore.restore_options import RestoreOptions
 from sturdis.cli.restore.result import RestoreCommandResult
 from sturdis.cli.shared import backup_env, in_cluster, rerun, screen
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared.former_names import RenamedOption
 from sturdis.cli.shared.options import (
     connection_options,
     dry_run_option,
@@ -122,9 +121,7 @@ _NO_FULL_RESTORE_CODES = (
 )
 @click.option(
     "--bullmq-version",
-    "--release",
     "release",
-    cls=RenamedOption,
     type=click.IntRange(3, 6),
     metavar="N",
     help="Major version of BullMQ, if it cannot be detected. Not for a full restore.",

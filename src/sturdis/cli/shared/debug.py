@@ -9,7 +9,7 @@ import click
 from click.core import ParameterSource
 
 from sturdis.access import debug_log
-from sturdis.cli.shared.former_names import get_current_name
+from sturdis.cli.shared.rerun import get_long_name
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -70,7 +70,7 @@ def log_command(ctx: click.Context) -> None:
     if not logger.is_enabled:
         return
     option_names = [
-        get_current_name(parameter)
+        get_long_name(parameter)
         for parameter in ctx.command.params
         if isinstance(parameter, click.Option)
         and ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE

@@ -8,7 +8,6 @@ from typing import Any, ClassVar
 import click
 
 from sturdis.cli.shared import debug, suggestions
-from sturdis.cli.shared.former_names import FORMER_SUBCOMMANDS
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import colorize
 from sturdis.cli.shared.usage import HelpEntry, get_command_usage, load_usage_entries
@@ -127,15 +126,7 @@ class SturdisGroup(SturdisCommand, click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a subcommand by its name or alias."""
-        return super().get_command(ctx, self._resolve_name(cmd_name))
-
-    @property
-    def former_names(self) -> Mapping[str, str]:
-        """Maps former subcommand names to current ones. Unlike aliases, they are not listed."""
-        return FORMER_SUBCOMMANDS.get(str(self.name), {})
-
-    def _resolve_name(self, name: str) -> str:
-        return self.former_names.get(name) or self.aliases.get(name, name)
+        return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -145,7 +136,7 @@ class SturdisGroup(SturdisCommand, click.Group):
         Raises:
             UsageError: `usage`.
         """
-        name = self._resolve_name(args[0])
+        name = self.aliases.get(args[0], args[0])
         if name not in self.commands and not ctx.resilient_parsing and not name.startswith("-"):
             ctx.ensure_object(Output).json |= "--json" in args
             similar = closest(name, list(self.commands))

@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 from sturdis import errors
 from sturdis.access import debug_log
-from sturdis.cli.shared import former_names, options, rerun
+from sturdis.cli.shared import options, rerun
 from sturdis.cli.shared.options import ClusterOptions, Command
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import get_text_width, is_terminal
@@ -152,15 +152,13 @@ def build_pod_args(ctx: click.Context) -> list[str]:
             (`usage.moment`).
     """
     json = ["--json"] if ctx.ensure_object(Output).json else []
-    # The pod's image may be older than this version.
-    subcommand = former_names.get_oldest_path(rerun.get_subcommand_path(ctx))
-    return [*subcommand, *_iter_explicit_options(ctx), *json]
+    return [*rerun.get_subcommand_path(ctx), *_iter_explicit_options(ctx), *json]
 
 
 def _iter_explicit_options(ctx: click.Context) -> Iterator[str]:
     for option in ctx.command.params:
         name = str(option.name)
-        flag = former_names.get_oldest_name(option)
+        flag = rerun.get_long_name(option)
         is_explicit = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
         if not (is_explicit and isinstance(option, click.Option) and name in ctx.params):
             continue

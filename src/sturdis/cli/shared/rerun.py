@@ -8,7 +8,6 @@ from functools import partial
 
 import click
 
-from sturdis.cli.shared.former_names import get_current_name
 from sturdis.model import address as addresses
 from sturdis.model import running_command
 from sturdis.model.command_line import CommandLine, Option
@@ -39,6 +38,11 @@ def suggest_rerun(name: str, value: str | None = None) -> str:
     return get_command_line().with_option(name, value).render()
 
 
+def get_long_name(parameter: click.Parameter) -> str:
+    """Return the name to show for an option."""
+    return max(parameter.opts, key=len)
+
+
 def get_subcommand_path(ctx: click.Context) -> list[str]:
     """Return the words after `sturdis` that select a command."""
     return [] if ctx.parent is None else [*get_subcommand_path(ctx.parent), str(ctx.info_name)]
@@ -65,7 +69,7 @@ def parse_command_line(ctx: click.Context, args: Sequence[str], started_ms: int)
         value = values.get(str(parameter.name))
         items = value if isinstance(value, list | tuple) else [value]
         texts = [item for item in items if isinstance(item, str)]
-        name = get_current_name(parameter)
+        name = get_long_name(parameter)
         if not isinstance(parameter, click.Option):
             arguments += map(_hide_userinfo, texts)
         elif parameter.is_flag:

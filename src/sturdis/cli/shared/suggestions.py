@@ -5,7 +5,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import click
 
-from sturdis.cli.shared.former_names import list_current_names
 from sturdis.cli.shared.usage import get_command_usage
 from sturdis.errors import UsageError, closest
 from sturdis.text.invocation import sturdis
@@ -170,7 +169,7 @@ def _list_safe_options(ctx: click.Context) -> list[str]:
 def _iter_option_names(ctx: click.Context) -> Iterable[str]:
     for option in ctx.command.get_params(ctx):
         if isinstance(option, click.Option) and not option.hidden:
-            yield from list_current_names(option)
+            yield from option.opts
 
 
 def _connection_option_error(

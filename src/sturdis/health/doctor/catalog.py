@@ -73,7 +73,6 @@ class CatalogEntry:
 
     Args:
         traits: The finding's traits.
-        formerly: The ID that the finding had in older versions.
         status: The affected queue's label in doctor's table and on the dashboard.
         recovery: The headline of a resolved alert. Notifications append "in QUEUE".
         related: The findings on the same queue or server that are part of the same problem.
@@ -83,7 +82,6 @@ class CatalogEntry:
     def __init__(
         self,
         *traits: FindingTrait,
-        formerly: str = "",
         status: str = "",
         recovery: str = "",
         related: tuple[str, ...] = (),
@@ -92,7 +90,6 @@ class CatalogEntry:
         defaults = (wording for trait, wording in _DEFAULT_WORDING.items() if trait in traits)
         default_status, default_recovery = next(defaults, ("", ""))
         self.traits = frozenset(traits)
-        self.former_ids = (formerly,) if formerly else ()
         self.status = status or default_status
         self.recovery = recovery or default_recovery
         self.related = related
@@ -327,37 +324,51 @@ _QUEUE_CHECK_FINDINGS = {
 """Key inconsistencies that `queues check` also reports."""
 
 _VERIFY_FINDINGS = {
-    "bullmq.events": CatalogEntry(FindingTrait.SETTING, formerly="events.large"),
-    "bullmq.formats": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING, formerly="jobs.older"),
+    "bullmq.events": CatalogEntry(
+        FindingTrait.SETTING,
+    ),
+    "bullmq.formats": CatalogEntry(
+        FindingTrait.RISK,
+        FindingTrait.SETTING,
+    ),
     "bullmq.release": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING),
-    "bullmq.retention": CatalogEntry(FindingTrait.SETTING, formerly="jobs.kept"),
-    "clients": CatalogEntry(formerly="clients.limit", recovery="Redis has free connections again"),
+    "bullmq.retention": CatalogEntry(
+        FindingTrait.SETTING,
+    ),
+    "clients": CatalogEntry(recovery="Redis has free connections again"),
     "cluster.claim": CatalogEntry(
         FindingTrait.RISK,
         FindingTrait.SETTING,
         FindingTrait.UNSAFE_SETTING,
-        formerly="claim.differs",
     ),
-    "cluster.drift": CatalogEntry(FindingTrait.SETTING, formerly="drift"),
-    "cluster.image": CatalogEntry(FindingTrait.SETTING, formerly="image.other"),
+    "cluster.drift": CatalogEntry(
+        FindingTrait.SETTING,
+    ),
+    "cluster.image": CatalogEntry(
+        FindingTrait.SETTING,
+    ),
     "cluster.lost_node": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING),
-    "cluster.monitor": CatalogEntry(FindingTrait.SETTING, formerly="monitor.broken"),
+    "cluster.monitor": CatalogEntry(
+        FindingTrait.SETTING,
+    ),
     "cluster.placement": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING),
-    "cluster.service": CatalogEntry(formerly="service.broken"),
-    "configuration": CatalogEntry(FindingTrait.SETTING, formerly="settings.changed"),
-    "keys.expiry": CatalogEntry(formerly="keys.stray"),
+    "cluster.service": CatalogEntry(),
+    "configuration": CatalogEntry(
+        FindingTrait.SETTING,
+    ),
+    "keys.expiry": CatalogEntry(),
     "memory.maxmemory": CatalogEntry(
         FindingTrait.RISK,
         FindingTrait.SETTING,
         FindingTrait.UNSAFE_SETTING,
-        formerly="maxmemory.unset",
     ),
-    "memory.overcommit": CatalogEntry(FindingTrait.SETTING, formerly="memory.fork"),
+    "memory.overcommit": CatalogEntry(
+        FindingTrait.SETTING,
+    ),
     "memory.policy": CatalogEntry(
         FindingTrait.RISK,
         FindingTrait.SETTING,
         FindingTrait.UNSAFE_SETTING,
-        formerly="policy.changed",
     ),
     "memory.room": CatalogEntry(
         FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.UNSAFE_SETTING
@@ -365,35 +376,48 @@ _VERIFY_FINDINGS = {
     "memory.used": CatalogEntry(
         FindingTrait.RISK,
         FindingTrait.NEEDS_ALL_QUEUES,
-        formerly="memory.full",
         recovery="memory use is below the alert threshold again",
         related=("workers.refused",),
     ),
-    "metrics": CatalogEntry(FindingTrait.SETTING, formerly="exporter.silent"),
+    "metrics": CatalogEntry(
+        FindingTrait.SETTING,
+    ),
     "persistence.appendfsync": CatalogEntry(
-        FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.UNSAFE_SETTING, formerly="aof.fsync"
+        FindingTrait.RISK,
+        FindingTrait.SETTING,
+        FindingTrait.UNSAFE_SETTING,
     ),
     "persistence.appendonly": CatalogEntry(
-        FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.UNSAFE_SETTING, formerly="aof.off"
+        FindingTrait.RISK,
+        FindingTrait.SETTING,
+        FindingTrait.UNSAFE_SETTING,
     ),
-    "persistence.disk": CatalogEntry(FindingTrait.RISK, formerly="disk.room"),
+    "persistence.disk": CatalogEntry(
+        FindingTrait.RISK,
+    ),
     "persistence.folder": CatalogEntry(
         related=("ping", "persistence.rewrite", "persistence.write")
     ),
-    "persistence.fsync": CatalogEntry(
-        FindingTrait.RISK, formerly="aof.slow_disk", recovery="the disk is keeping up again"
-    ),
+    "persistence.fsync": CatalogEntry(FindingTrait.RISK, recovery="the disk is keeping up again"),
     "persistence.lasting": CatalogEntry(
         FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.UNSAFE_SETTING
     ),
     "persistence.loaded": CatalogEntry(),
-    "persistence.rewrite": CatalogEntry(FindingTrait.RISK, formerly="aof.rewrite"),
+    "persistence.rewrite": CatalogEntry(
+        FindingTrait.RISK,
+    ),
     "persistence.snapshots": CatalogEntry(),
-    "persistence.write": CatalogEntry(FindingTrait.STOPS_WRITES, formerly="aof.write"),
-    "ping": CatalogEntry(FindingTrait.STOPS_WRITES, formerly="server.reply"),
+    "persistence.write": CatalogEntry(
+        FindingTrait.STOPS_WRITES,
+    ),
+    "ping": CatalogEntry(
+        FindingTrait.STOPS_WRITES,
+    ),
     "quota": CatalogEntry(),
     "replicas": CatalogEntry(FindingTrait.STOPS_WRITES),
-    "role": CatalogEntry(FindingTrait.STOPS_WRITES, formerly="server.role"),
+    "role": CatalogEntry(
+        FindingTrait.STOPS_WRITES,
+    ),
     "sentinel.master": CatalogEntry(),
     "sentinel.password": CatalogEntry(FindingTrait.SETTING),
     "sentinel.quorum": CatalogEntry(FindingTrait.RISK),

@@ -1,7 +1,7 @@
 """The results of `doctor`: current problems, configuration warnings and past errors."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Literal, Unpack
 
 from msgspec import Struct
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sturdis import errors
 from sturdis.data.archive.overview import BackupOverview
-from sturdis.health.doctor.catalog import CATALOG, FindingTrait, get_ids_with_trait
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.notes import Note
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.coverage import SearchCoverage
@@ -25,11 +25,6 @@ from sturdis.text.units import make_printable
 
 SEVERITY_ORDER = tuple(Severity)
 """Severities from most to least severe."""
-
-FORMER_IDS: Mapping[str, tuple[str, ...]] = {
-    name: entry.former_ids for name, entry in CATALOG.items() if entry.former_ids
-}
-"""Maps each current finding ID to its IDs in earlier versions."""
 
 RISK_IDS = get_ids_with_trait(FindingTrait.RISK)
 
@@ -245,16 +240,11 @@ class Diagnosis(Struct, frozen=True):
     @property
     def ids(self) -> tuple[str, ...]:
         """All IDs that can be passed to `--ignore` to match this problem."""
-        return self.id, *self.former_ids, *([self.kind] if self.kind else [])
+        return self.id, *([self.kind] if self.kind else [])
 
     def with_queue(self, queue: Queue) -> "Diagnosis":
         """Return a copy that is attributed to `queue`."""
         return replace(self, queue=queue.name, prefix=queue.prefix, db=queue.db)
-
-    @property
-    def former_ids(self) -> tuple[str, ...]:
-        """The IDs used for this problem in older versions."""
-        return FORMER_IDS.get(self.id, ())
 
 
 class LoggedError(Struct, frozen=True):

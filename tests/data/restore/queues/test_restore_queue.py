@@ -15,7 +15,7 @@ from sturdis.data.archive import segments
 from sturdis.data.archive.layout import SegmentObject, StreamPosition
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.former.backups import find_events
+from sturdis.data.archive.stream.loss import deletion_index, deletions
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import export_run
@@ -372,5 +372,6 @@ def test_old_damage_does_not_end_the_search_for_a_loss(backup_env):
     read = segments.read_intact(
         store, replace(chain, segments=(damaged, *chain.segments)), skipped.append
     )
-    assert [event.kind for event in find_events(read, ["drain"])] == ["drain"]
+    traces = deletion_index.scan(read, deletions.DeletionDetector(()), flushes_only=False)
+    assert [event.kind for event in deletions.group_traces(traces)] == ["drain"]
     assert skipped == [damaged]

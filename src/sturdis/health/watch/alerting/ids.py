@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from sturdis.errors import closest
 from sturdis.health.doctor.catalog import CATALOG
-from sturdis.health.doctor.diagnosis import FALLBACK_CHECK_ID, FORMER_IDS, Diagnosis
+from sturdis.health.doctor.diagnosis import FALLBACK_CHECK_ID, Diagnosis
 from sturdis.health.verify.checks import CHECKS
 from sturdis.health.watch.alerting import visibility
 from sturdis.model import ignore
@@ -39,7 +39,6 @@ def get_known_ids() -> set[str]:
     ids = {*CATALOG, *UNAVAILABLE_IDS}
     ids.update(check.id for check in CHECKS)
     ids.update(kind.value for kind in ProblemKind)
-    ids.update(former for names in FORMER_IDS.values() for former in names)
     return ids | {f"{ignore.UNAVAILABLE_ID_PREFIX}{name}" for name in ids}
 
 
