@@ -130,7 +130,10 @@ def clean_all(conn: RedisConnection, *, saves: bool) -> None:
     """Do what `queues clean QUEUE --keep 0s` does."""
     with export(saves=saves) as file:
         clean.clean(
-            conn, clean.plan_cleanup(conn, [QUEUE], clean.Retention(0)), file, done=lambda _: None
+            conn,
+            clean.plan_cleanup(conn, [QUEUE], clean.Retention(0)),
+            file,
+            on_progress=lambda _: None,
         )
 
 

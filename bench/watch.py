@@ -184,7 +184,7 @@ def application(_path: str, every: int = APP_CHECK_SECONDS) -> bool:
     stop = threading.Event()
 
     def count(view: WatchView) -> None:
-        assert not [notice for notice in view.told if notice.kind != "digest"], view.told
+        assert not [notice for notice in view.notices if notice.kind != "digest"], view.notices
         totals.append((view.commands, BoundedSocket.replies))
         if action := DEPLOYMENTS.get(len(totals)):
             print(action, file=app.stdin, flush=True)

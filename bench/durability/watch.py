@@ -73,7 +73,7 @@ def watch_for(watcher: Watcher, seconds: float) -> list[WatchView]:
 
     def show(view: WatchView) -> None:
         views.append(view)
-        for notice in view.told:
+        for notice in view.notices:
             finding = notice.finding
             detail = notice.note if notice.kind == "resolved" else finding.seen
             print(time.strftime("%X"), notice.kind, finding.id, finding.queue, detail, flush=True)
@@ -87,14 +87,16 @@ def watch_for(watcher: Watcher, seconds: float) -> list[WatchView]:
 def check_incidents() -> bool:
     """Return whether each incident is reported once with its cause, and then resolved."""
     with start_watched_app(SUPPORT / "departures.mjs", every=5) as (watcher, app):
-        early = [notice for view in watch_for(watcher, HEALTHY_SECONDS) for notice in view.told]
+        early = [notice for view in watch_for(watcher, HEALTHY_SECONDS) for notice in view.notices]
         phases = []
         for verb, seconds in (("break", BROKEN_SECONDS), ("mend", RECOVERY_SECONDS)):
             for queue in EXPECTED_ALERTS:
                 print(verb, queue, file=app.stdin, flush=True)
                 app.stdout.readline()
             print(time.strftime("%X"), verb)
-            phases.append([notice for view in watch_for(watcher, seconds) for notice in view.told])
+            phases.append(
+                [notice for view in watch_for(watcher, seconds) for notice in view.notices]
+            )
     right = 0
     for queue, alarm in EXPECTED_ALERTS.items():
         name, evidence = alarm or ("", "")
@@ -115,7 +117,7 @@ def check_healthy_app(minutes: int = 60, every: int = 60) -> bool:
     """Watch a healthy application, and return whether it caused no notifications."""
     with start_watched_app(SUPPORT / "application.mjs", every, EXPECTED) as (watcher, _app):
         views = watch_for(watcher, 60 * minutes)
-    notice_count = sum(len(view.told) for view in views)
+    notice_count = sum(len(view.notices) for view in views)
     totals = [activity.total for activity in views[-1].activity.values()]
     jobs = sum(total.completed + total.failed for total in totals)
     print(f"{notice_count} notices in {len(views):,} rounds, {minutes} minutes and {jobs:,} jobs")

@@ -122,8 +122,8 @@ def test_adoption_resumes_after_any_step(applying):
                 ClusterRequest(applying.cluster.context),
                 applying.read(),
                 adopt=True,
-                done=stop,
-                agree=lambda _plan: True,
+                on_step=stop,
+                confirm=lambda _plan: True,
             )
         except KeyboardInterrupt:
             continue
@@ -159,7 +159,7 @@ def test_apply_waits_while_service_has_no_endpoint(applying):
             ClusterRequest(applying.cluster.context),
             applying.read(),
             adopt=True,
-            agree=break_service,
+            confirm=break_service,
         )
 
 

@@ -161,7 +161,7 @@ def cut_off(growing: GrowRunner, behind: str) -> None:
     with Cluster(growing.cluster.context) as cluster:
         deployment = Cut(LiveDeployment(cluster, spec), behind)
         with pytest.raises(CutOffError):
-            run.grow_deployment(spec, deployment, agree=lambda _growth: True, seconds=60.0)
+            run.grow_deployment(spec, deployment, confirm=lambda _growth: True, seconds=60.0)
 
 
 @pytest.mark.parametrize(

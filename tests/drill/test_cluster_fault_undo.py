@@ -44,7 +44,7 @@ def open_deployment(folder, *, hooks=NO_HOOKS, port=0):
         yield DeploymentUnderTest(
             cluster=cluster,
             spec=Spec(),
-            place=build_cluster_deployment(Spec()),
+            deployment=build_cluster_deployment(Spec()),
             address=Address(LOOPBACK, port),
             hooks=hooks,
             journal=journal,

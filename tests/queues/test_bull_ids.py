@@ -26,17 +26,17 @@ from tests.support.servers import wait_until
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("older-bullmq")]
 
 started = empty_server.started
-link = empty_server.link
+conn = empty_server.conn
 
 PAGES = Queue("bull", "pages")
 LIKE_MARKERS = [b"0:0", b"0:7", b"1:0", b"0:1700000000000"]
 
 
-def add(link, ids):
+def add(conn, ids):
     """Add waiting jobs with Bull; the first is the next to run."""
     steps = [("waiting", job.decode()) for job in ids]
     subprocess.run(
-        [tiers.program("node"), SUPPORT / "naming.mjs", str(link.address.port), "bull"],
+        [tiers.program("node"), SUPPORT / "naming.mjs", str(conn.address.port), "bull"],
         input=json.dumps([{"queue": PAGES.name, "steps": steps}]) + "\n",
         capture_output=True,
         text=True,
@@ -44,67 +44,67 @@ def add(link, ids):
     )
 
 
-def list_waiting(link):
-    return [*reversed(link.call("LRANGE", PAGES.key("wait"), 0, -1))]
+def list_waiting(conn):
+    return [*reversed(conn.call("LRANGE", PAGES.key("wait"), 0, -1))]
 
 
 @pytest.mark.slow
-def test_jobs_named_like_markers_are_counted_and_listed(link):
-    add(link, LIKE_MARKERS)
-    (snapshot,) = server_queues.snapshot_queues(link, [PAGES])
+def test_jobs_named_like_markers_are_counted_and_listed(conn):
+    add(conn, LIKE_MARKERS)
+    (snapshot,) = server_queues.snapshot_queues(conn, [PAGES])
     assert snapshot.waiting == 4
     assert snapshot.next_jobs == ("0:0",)
     assert {
-        job for page in lists.iter_job_positions(link, PAGES, "waiting", 100) for job in page
+        job for page in lists.iter_job_positions(conn, PAGES, "waiting", 100) for job in page
     } == {*LIKE_MARKERS}
-    with closing(MetricsSource(link.address)) as source:
+    with closing(MetricsSource(conn.address)) as source:
         wait_until(lambda: "bullmq_queue_paused" in scrape_source(source).kinds, "a queue")
         assert scrape_source(source).states(prefix="bull", queue="pages")["waiting"] == 4
 
 
 @pytest.mark.slow
-def test_jobs_named_like_markers_are_restored_in_order(link, tmp_path):
-    add(link, LIKE_MARKERS)
-    export(link, tmp_path / "export")
-    link.call("FLUSHALL")
-    undo(link, tmp_path / "export")
-    assert list_waiting(link) == LIKE_MARKERS
+def test_jobs_named_like_markers_are_restored_in_order(conn, tmp_path):
+    add(conn, LIKE_MARKERS)
+    export(conn, tmp_path / "export")
+    conn.call("FLUSHALL")
+    undo(conn, tmp_path / "export")
+    assert list_waiting(conn) == LIKE_MARKERS
 
 
 @pytest.mark.slow
-def test_removing_a_job_named_like_a_marker_is_undone(link, tmp_path):
-    add(link, LIKE_MARKERS)
+def test_removing_a_job_named_like_a_marker_is_undone(conn, tmp_path):
+    add(conn, LIKE_MARKERS)
     removal = ("--state", "waiting", "--yes", "--export", tmp_path / "removed")
-    assert queues(link, "remove", "pages", *removal).returncode == 0
-    assert list_waiting(link) == []
-    undo(link, tmp_path / "removed")
-    assert list_waiting(link) == LIKE_MARKERS
+    assert queues(conn, "remove", "pages", *removal).returncode == 0
+    assert list_waiting(conn) == []
+    undo(conn, tmp_path / "removed")
+    assert list_waiting(conn) == LIKE_MARKERS
 
 
 @pytest.mark.slow
-def test_backup_with_jobs_named_like_markers_passes_restore_test(link, tmp_path):
-    add(link, LIKE_MARKERS)
+def test_backup_with_jobs_named_like_markers_passes_restore_test(conn, tmp_path):
+    add(conn, LIKE_MARKERS)
     store = open_store(str(tmp_path / "store"))
-    export_creation.create_export(at_address(str(link.address)), store, 3_600_000)
-    result = sturdis("archive", "test", str(link.address), str(tmp_path / "store"), "--json")
+    export_creation.create_export(at_address(str(conn.address)), store, 3_600_000)
+    result = sturdis("archive", "test", str(conn.address), str(tmp_path / "store"), "--json")
     assert result.returncode == 0
     assert json.loads(result.stdout)["jobs"] == 4
 
 
 @pytest.mark.slow
-def test_check_reports_a_job_named_like_a_marker_that_lost_its_hash(link):
-    add(link, LIKE_MARKERS)
-    link.call("DEL", PAGES.key("0:0"), PAGES.key("0:0:logs"))
-    (problem,) = check.check(link, QUICK).problems
+def test_check_reports_a_job_named_like_a_marker_that_lost_its_hash(conn):
+    add(conn, LIKE_MARKERS)
+    conn.call("DEL", PAGES.key("0:0"), PAGES.key("0:0:logs"))
+    (problem,) = check.check(conn, QUICK).problems
     assert "job.missing" in problem.ids
     assert problem.examples == ("0:0",)
 
 
 @pytest.mark.slow
-def test_export_reports_the_jobs_that_are_named_like_keys_of_bullmq(link, tmp_path):
-    add(link, [b"first", b"events", b"marker", b"last"])
-    result = queues(link, "export", "-o", tmp_path / "export")
+def test_export_reports_the_jobs_that_are_named_like_keys_of_bullmq(conn, tmp_path):
+    add(conn, [b"first", b"events", b"marker", b"last"])
+    result = queues(conn, "export", "-o", tmp_path / "export")
     assert "skipped 2 jobs" in result.stderr
-    link.call("FLUSHALL")
-    undo(link, tmp_path / "export")
-    assert list_waiting(link) == [b"first", b"last"]
+    conn.call("FLUSHALL")
+    undo(conn, tmp_path / "export")
+    assert list_waiting(conn) == [b"first", b"last"]

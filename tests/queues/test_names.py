@@ -22,7 +22,7 @@ from tests.support.queue_repairs import QUICK, fix, undo
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("older-bullmq")]
 
 started = empty_server.started
-link = empty_server.link
+conn = empty_server.conn
 
 SEEDS = range(4)
 EVERY_FIX = RepairChoices(
@@ -85,57 +85,57 @@ def draw(seed, package):
     return queues
 
 
-def dump_keys(link, without=()):
+def dump_keys(conn, without=()):
     """Return each key with its content, and whether it expires."""
     keys = {}
-    for key in set(link.call("KEYS", "*")) - set(without):
-        kind = link.call("TYPE", key)
+    for key in set(conn.call("KEYS", "*")) - set(without):
+        kind = conn.call("TYPE", key)
         verb, *rest = READS.get(kind, ("XLEN",))
-        value = link.call(verb, key, *rest)
+        value = conn.call(verb, key, *rest)
         if kind == b"hash":
             value = dict(zip(value[::2], value[1::2], strict=True))
         elif kind == b"list":
-            value = [entry for entry in value if not is_wake_up(link, key, entry)]
+            value = [entry for entry in value if not is_wake_up(conn, key, entry)]
         if value:
-            keys[key] = (set(value) if kind == b"set" else value), link.call("PTTL", key) > 0
+            keys[key] = (set(value) if kind == b"set" else value), conn.call("PTTL", key) > 0
     return keys
 
 
-def is_wake_up(link, key, entry):
+def is_wake_up(conn, key, entry):
     job_key = key.rpartition(b":")[0] + b":" + entry
-    return entry.startswith(b"0:") and not link.call("EXISTS", job_key)
+    return entry.startswith(b"0:") and not conn.call("EXISTS", job_key)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-3", "bull"])
-def test_odd_names_cause_no_false_damage_or_lost_keys(link, package, tmp_path):
+def test_odd_names_cause_no_false_damage_or_lost_keys(conn, package, tmp_path):
     command = [
         tiers.program("node"),
         SUPPORT / "naming.mjs",
-        str(link.address.port),
+        str(conn.address.port),
         package,
     ]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as library:
         for seed in SEEDS:
-            link.call("FLUSHALL")
+            conn.call("FLUSHALL")
             queues = draw(seed, package)
             print(json.dumps(queues), file=library.stdin, flush=True)
             assert int(library.stdout.readline()) > 20
             bases = [f"bull:{queue['queue']}" for queue in queues]
             rebuilt = [f"{base}:{suffix}".encode() for base in bases for suffix in REBUILT]
             if package == "bull":  # it leaves the locks of jobs that were finished by hand
-                rebuilt += [key for key in link.call("KEYS", "*") if link.call("PTTL", key) > 0]
-            before = dump_keys(link, rebuilt)
+                rebuilt += [key for key in conn.call("KEYS", "*") if conn.call("PTTL", key) > 0]
+            before = dump_keys(conn, rebuilt)
 
-            report = check.check(link, QUICK)
+            report = check.check(conn, QUICK)
             assert report.problems == (), seed
             assert report.is_complete is True, seed
             assert sorted(queue.base for queue in report.queues) == sorted(bases), seed
-            assert fix(link, tmp_path / f"repair-{seed}", EVERY_FIX) == {}, seed
-            assert dump_keys(link, rebuilt) == before, seed
+            assert fix(conn, tmp_path / f"repair-{seed}", EVERY_FIX) == {}, seed
+            assert dump_keys(conn, rebuilt) == before, seed
 
-            export(link, tmp_path / f"export-{seed}")
-            link.call("FLUSHALL")
-            undo(link, tmp_path / f"export-{seed}")
-            assert dump_keys(link, rebuilt) == before, seed
+            export(conn, tmp_path / f"export-{seed}")
+            conn.call("FLUSHALL")
+            undo(conn, tmp_path / f"export-{seed}")
+            assert dump_keys(conn, rebuilt) == before, seed

@@ -22,7 +22,7 @@ def server(tmp_path):
         yield server
 
 
-def link(server: Server) -> RedisConnection:
+def conn(server: Server) -> RedisConnection:
     return RedisConnection(Address(LOOPBACK, server.port))
 
 
@@ -40,7 +40,7 @@ def count_jobs_by_queue(
 def test_counts_match_every_library_release(server):
     for line in RECORDED:
         server.call(*shlex.split(line))
-    with link(server) as connection:
+    with conn(server) as connection:
         assert count_jobs_by_queue(connection) == {
             f"bull:{name}": jobs for name, jobs in COUNTS.items()
         }
@@ -55,13 +55,13 @@ def test_similar_foreign_keys_are_not_queues(server):
     for part in ("id", "wait", "meta"):
         server.call("SET", b"\xff\xfe:\x80:" + part.encode(), "x")
     server.call("ZADD", "session:1:completed", "1", "1")
-    with link(server) as connection:
+    with conn(server) as connection:
         assert count_jobs_by_queue(connection) == {}
 
 
 @pytest.mark.slow
 def test_queue_with_many_jobs_is_found_without_a_search(server):
-    with link(server) as connection:
+    with conn(server) as connection:
         connection.call_all([("SET", f"key:{number}", "x") for number in range(20_000)])
         for number in range(20_000):
             connection.send(
@@ -74,7 +74,7 @@ def test_queue_with_many_jobs_is_found_without_a_search(server):
 
 
 def test_same_name_in_two_databases_is_two_queues(server):
-    with link(server) as connection:
+    with conn(server) as connection:
         for db, jobs in ((0, "1"), (2, "1 2 3")):
             with keyspace.using_database(connection, db):
                 connection.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")

@@ -19,7 +19,7 @@ from tests.support.running import error_code
 pytestmark = pytest.mark.tier("embedded")
 
 started = empty_server.started
-link = empty_server.link
+conn = empty_server.conn
 
 QUEUE = Queue("bull", "q")
 STAGING = Queue("staging:bull", "mails")
@@ -33,39 +33,39 @@ STAGING = Queue("staging:bull", "mails")
         ("unprefixed", Queue("bull", "mails"), ProblemKind.JOB_SHARED),
     ],
 )
-def test_does_not_move_hash_that_could_belong_to_two_queues(link, tmp_path, task, production, kind):
-    node(link, "bullmq-5", task)
-    assert count_problems(link, STAGING) == {(ProblemKind.JOB_CONFLICT, "mails"): 2}
-    assert count_problems(link, production) == {(kind, "mails"): 2}
-    before = dump_exported_keys(link)
+def test_does_not_move_hash_that_could_belong_to_two_queues(conn, tmp_path, task, production, kind):
+    node(conn, "bullmq-5", task)
+    assert count_problems(conn, STAGING) == {(ProblemKind.JOB_CONFLICT, "mails"): 2}
+    assert count_problems(conn, production) == {(kind, "mails"): 2}
+    before = dump_exported_keys(conn)
     for number, names in enumerate([(), [STAGING], [production]]):
-        assert fix(link, tmp_path / str(number), names=names) == {}
-    assert error_code(queues(link, "repair", "--conflicts", "unlist", "--yes")) == "usage"
-    assert dump_exported_keys(link) == before
+        assert fix(conn, tmp_path / str(number), names=names) == {}
+    assert error_code(queues(conn, "repair", "--conflicts", "unlist", "--yes")) == "usage"
+    assert dump_exported_keys(conn) == before
 
-    fixed = fix(link, tmp_path / "ids", RepairChoices(conflicts="unlist"), names=[STAGING])
+    fixed = fix(conn, tmp_path / "ids", RepairChoices(conflicts="unlist"), names=[STAGING])
     assert fixed == {ProblemKind.JOB_CONFLICT: 2}
-    fix(link, tmp_path / "move")
-    assert count_problems(link) == {}
-    assert link.call("HGET", production.key("2"), "data") == b'{"env":"prod"}'
-    assert link.call("LLEN", production.key("wait")) == 2
+    fix(conn, tmp_path / "move")
+    assert count_problems(conn) == {}
+    assert conn.call("HGET", production.key("2"), "data") == b'{"env":"prod"}'
+    assert conn.call("LLEN", production.key("wait")) == 2
 
 
 @pytest.mark.slow
-def test_displaced_hash_that_is_overwritten_after_the_check_stays(link, tmp_path):
-    node(link, "bullmq-5", "prefixed")
-    fixed = fix(link, tmp_path / "file", meanwhile=lambda: add(link, 1, base="bull:mails"))
+def test_displaced_hash_that_is_overwritten_after_the_check_stays(conn, tmp_path):
+    node(conn, "bullmq-5", "prefixed")
+    fixed = fix(conn, tmp_path / "file", meanwhile=lambda: add(conn, 1, base="bull:mails"))
     assert fixed == {ProblemKind.JOB_DISPLACED: 2}
-    assert link.call("EXISTS", "bull:mails:1") == 1
+    assert conn.call("EXISTS", "bull:mails:1") == 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
-def test_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path):
-    node(link, package, "limited")
-    assert count_problems(link) == {(ProblemKind.SCHEDULER_STOPPED, "mails"): 1}
-    assert fix(link, tmp_path / "file") == {}
-    assert schedulers.count_dead(link, Queue("bull", "mails"), now_ms() + 60_000) == 0
+def test_repeatable_that_reached_its_limit_is_not_dead(conn, package, tmp_path):
+    node(conn, package, "limited")
+    assert count_problems(conn) == {(ProblemKind.SCHEDULER_STOPPED, "mails"): 1}
+    assert fix(conn, tmp_path / "file") == {}
+    assert schedulers.count_dead(conn, Queue("bull", "mails"), now_ms() + 60_000) == 0
 
 
 @pytest.mark.slow
@@ -77,72 +77,72 @@ def test_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path):
         (("delayed",), ProblemKind.SCHEDULER_DEAD, "`limit` is lost"),
     ],
 )
-def test_events_tell_whether_a_scheduler_without_a_stored_limit_died(link, events, kind, expected):
-    add(link, 1)
-    link.call("HSET", "bull:q:meta", "version", "bullmq:5.40.2")
-    link.call("ZADD", "bull:q:repeat", 1_000, "tick")
-    link.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 1)
+def test_events_tell_whether_a_scheduler_without_a_stored_limit_died(conn, events, kind, expected):
+    add(conn, 1)
+    conn.call("HSET", "bull:q:meta", "version", "bullmq:5.40.2")
+    conn.call("ZADD", "bull:q:repeat", 1_000, "tick")
+    conn.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 1)
     for event in events:
-        link.call("XADD", "bull:q:events", "*", "event", event, "jobId", "repeat:tick:1000")
-    link.call_all([("XADD", "bull:q:events", "*", "event", "drained")] * 600)
-    assert count_problems(link) == {(kind, "q"): 1}
-    assert expected in queues(link, "repair", "--dead-schedulers", "restart", "--dry-run").stdout
+        conn.call("XADD", "bull:q:events", "*", "event", event, "jobId", "repeat:tick:1000")
+    conn.call_all([("XADD", "bull:q:events", "*", "event", "drained")] * 600)
+    assert count_problems(conn) == {(kind, "q"): 1}
+    assert expected in queues(conn, "repair", "--dead-schedulers", "restart", "--dry-run").stdout
 
 
-def test_orphaned_failed_jobs_require_explicit_option(link, tmp_path):
-    add(link, "broken", state="", finishedOn=5, failedReason="down")
-    add(link, "recovered", state="", finishedOn=5, failedReason="down", returnvalue="null")
-    assert fix(link, tmp_path / "default") == {ProblemKind.FINISHED_ORPHAN: 1}
-    before = dump_exported_keys(link)
+def test_orphaned_failed_jobs_require_explicit_option(conn, tmp_path):
+    add(conn, "broken", state="", finishedOn=5, failedReason="down")
+    add(conn, "recovered", state="", finishedOn=5, failedReason="down", returnvalue="null")
+    assert fix(conn, tmp_path / "default") == {ProblemKind.FINISHED_ORPHAN: 1}
+    before = dump_exported_keys(conn)
     for choice, score, exists in (("relist", b"5", 1), ("drop", None, 0)):
-        assert fix(link, tmp_path / choice, RepairChoices(failed_jobs=choice)) == {
+        assert fix(conn, tmp_path / choice, RepairChoices(failed_jobs=choice)) == {
             ProblemKind.FAILED_ORPHAN: 1
         }
-        assert link.call("ZSCORE", "bull:q:failed", "broken") == score
-        assert link.call("EXISTS", "bull:q:broken") == exists
-        undo(link, tmp_path / choice)
-        assert dump_exported_keys(link) == before
+        assert conn.call("ZSCORE", "bull:q:failed", "broken") == score
+        assert conn.call("EXISTS", "bull:q:broken") == exists
+        undo(conn, tmp_path / choice)
+        assert dump_exported_keys(conn) == before
 
 
-def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(link, tmp_path):
-    add(link, "top", "waiting-children", base="bull:reports")
-    add(link, "mid", "waiting-children", parentKey="bull:reports:top")
-    link.call("SADD", "bull:reports:top:dependencies", "bull:q:mid")
-    link.call("SADD", "bull:q:mid:dependencies", "bull:q:gone")
+def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(conn, tmp_path):
+    add(conn, "top", "waiting-children", base="bull:reports")
+    add(conn, "mid", "waiting-children", parentKey="bull:reports:top")
+    conn.call("SADD", "bull:reports:top:dependencies", "bull:q:mid")
+    conn.call("SADD", "bull:q:mid:dependencies", "bull:q:gone")
     args = ("--stuck-parents", "fail", "--yes", "--json", "--export")
-    result = queues(link, "repair", "q", *args, tmp_path / "first")
+    result = queues(conn, "repair", "q", *args, tmp_path / "first")
     (stuck,) = json.loads(result.stdout)["stuck"]
     assert result.returncode == 1
     assert stuck["queue"] == "reports"
     assert stuck["examples"] == ["top"]
-    assert queues(link, "repair", "reports", *args, tmp_path / "second").returncode == 0
+    assert queues(conn, "repair", "reports", *args, tmp_path / "second").returncode == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", ["requeue", "drop"])
 @pytest.mark.parametrize("others", [600, 3_000])
-def test_lost_job_that_moved_deep_into_a_list_is_not_modified(link, tmp_path, choice, others):
-    add(link, "lost", state="")
+def test_lost_job_that_moved_deep_into_a_list_is_not_modified(conn, tmp_path, choice, others):
+    add(conn, "lost", state="")
 
     def bury():
-        link.call("LPUSH", "bull:q:wait", *range(others), "lost", *range(others, 2 * others))
+        conn.call("LPUSH", "bull:q:wait", *range(others), "lost", *range(others, 2 * others))
 
-    assert fix(link, tmp_path / "file", RepairChoices(choice), bury) == {ProblemKind.JOB_LOST: 0}
-    assert link.call("LLEN", "bull:q:wait") == 2 * others + 1
-    assert link.call("EXISTS", "bull:q:lost") == 1
+    assert fix(conn, tmp_path / "file", RepairChoices(choice), bury) == {ProblemKind.JOB_LOST: 0}
+    assert conn.call("LLEN", "bull:q:wait") == 2 * others + 1
+    assert conn.call("EXISTS", "bull:q:lost") == 1
 
 
-def test_reports_legacy_duplicate_by_key_and_promises_no_lost_next_job(link):
+def test_reports_legacy_duplicate_by_key_and_promises_no_lost_next_job(conn):
     due = now_ms() + 3_600_000
     legacy = "ab" * 16
     for name in ("digest", legacy):
-        link.call("ZADD", "bull:q:repeat", due, name)
-        link.call("HSET", f"bull:q:repeat:{name}", "name", "digest", "pattern", "0 5 * * *")
-        add(link, f"repeat:{name}:{due}", "delayed")
-    problem = check.check(link, QUICK).problems[0]
+        conn.call("ZADD", "bull:q:repeat", due, name)
+        conn.call("HSET", f"bull:q:repeat:{name}", "name", "digest", "pattern", "0 5 * * *")
+        add(conn, f"repeat:{name}:{due}", "delayed")
+    problem = check.check(conn, QUICK).problems[0]
     assert f"digest (0 5 * * *) with legacy key `{legacy}`" in problem.examples
-    link.call("ZREM", "bull:q:delayed", f"repeat:{legacy}:{due}")
+    conn.call("ZREM", "bull:q:delayed", f"repeat:{legacy}:{due}")
     statuses = {
-        scheduler.id: scheduler.status for scheduler in detail.inspect_queue(link, QUEUE).schedulers
+        scheduler.id: scheduler.status for scheduler in detail.inspect_queue(conn, QUEUE).schedulers
     }
     assert statuses == {"digest": "scheduled", legacy: "dead"}

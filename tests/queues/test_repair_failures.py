@@ -22,29 +22,29 @@ from tests.support.queue_repairs import QUICK, add, undo
 pytestmark = pytest.mark.tier("embedded")
 
 started = empty_server.started
-link = empty_server.link
+conn = empty_server.conn
 
 DUE = 1_700_000_000_000
 
 
-def add_stuck_parent(link):
+def add_stuck_parent(conn):
     add(
-        link, "child", "failed", timestamp=1, finishedOn=2, failedReason="x", parentKey="bull:q:job"
+        conn, "child", "failed", timestamp=1, finishedOn=2, failedReason="x", parentKey="bull:q:job"
     )
-    add(link, "job", "waiting-children", timestamp=1, deid="user")
-    link.call("SADD", "bull:q:job:dependencies", "bull:q:child")
-    link.call("SET", "bull:q:de:user", "job")
+    add(conn, "job", "waiting-children", timestamp=1, deid="user")
+    conn.call("SADD", "bull:q:job:dependencies", "bull:q:child")
+    conn.call("SET", "bull:q:de:user", "job")
 
 
-def add_lost_job(link):
-    add(link, "job", state="", timestamp=1, priority=3)
-    link.call("RPUSH", "bull:q:job:logs", "line")
+def add_lost_job(conn):
+    add(conn, "job", state="", timestamp=1, priority=3)
+    conn.call("RPUSH", "bull:q:job:logs", "line")
 
 
-def add_dead_scheduler(link):
-    add(link, 1, timestamp=1)
-    link.call("ZADD", "bull:q:repeat", DUE, "tick")
-    link.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 2)
+def add_dead_scheduler(conn):
+    add(conn, 1, timestamp=1)
+    conn.call("ZADD", "bull:q:repeat", DUE, "tick")
+    conn.call("HSET", "bull:q:repeat:tick", "name", "tick", "every", 1_000, "ic", 2)
 
 
 SCENES = {
@@ -57,9 +57,9 @@ SCENES = {
 }
 
 
-def outline(link):
+def outline(conn):
     """Return which keys exist, the entries of each state, and which jobs have finished."""
-    keys = dump_exported_keys(link)
+    keys = dump_exported_keys(conn)
     keys.pop(b"bull:q:de:user", None)  # it goes last; a check finds one that is left
     entries = Counter()
     for key, value in keys.items():
@@ -72,51 +72,51 @@ def outline(link):
     return entries
 
 
-def iter_failing_connections(link, fault):
+def iter_failing_connections(conn, fault):
     """Yield a link that fails at the first command of a script, then at the second, and so on."""
     for command_number in count(1):
-        link.call("DEL", "reached")
-        with FailingConnection(link.address.port, fault, command_number) as failing:
+        conn.call("DEL", "reached")
+        with FailingConnection(conn.address.port, fault, command_number) as failing:
             yield failing
-        if not link.call("DEL", "reached"):
+        if not conn.call("DEL", "reached"):
             assert command_number > 5
             return
 
 
-def snapshot(link):
+def snapshot(conn):
     """Return a function that resets the server to what it has now."""
-    dumps = [("RESTORE", key, 0, link.call("DUMP", key)) for key in link.call("KEYS", "*")]
-    return lambda: link.call_all([("FLUSHALL",), *dumps])
+    dumps = [("RESTORE", key, 0, conn.call("DUMP", key)) for key in conn.call("KEYS", "*")]
+    return lambda: conn.call_all([("FLUSHALL",), *dumps])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refused", "full", "broken"])
 @pytest.mark.parametrize("scene", SCENES)
-def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):
+def test_fix_and_undo_are_atomic(conn, tmp_path, scene, fault):
     fill, choices = SCENES[scene]
-    fill(link)
-    reset = snapshot(link)
-    before = dump_exported_keys(link)
-    outlines = [outline(link)]
+    fill(conn)
+    reset = snapshot(conn)
+    before = dump_exported_keys(conn)
+    outlines = [outline(conn)]
 
     def require_whole():
         # A script that is broken off cannot take anything back; only the undo helps then.
-        assert fault == "broken" or outline(link) in outlines
+        assert fault == "broken" or outline(conn) in outlines
 
     def require_undone(file):
         if file.exists():
-            undo(link, file)
+            undo(conn, file)
         assert {
-            key: value for key, value in dump_exported_keys(link).items() if key != b"reached"
+            key: value for key, value in dump_exported_keys(conn).items() if key != b"reached"
         } == before
 
-    with check.open_check_session(link, QUICK) as checked:
+    with check.open_check_session(conn, QUICK) as checked:
         plan = repair_plan.plan_repair(checked.report.problems, choices)
         with UndoFile(complete_export := tmp_path / "whole", db=0, reason="repair") as export:
             assert [outcome.fixed for outcome in repair(checked, plan, export)] == [1]
-        outlines.append(outline(link))
-        reset_repaired = snapshot(link)
-        for number, failing in enumerate(iter_failing_connections(link, fault)):
+        outlines.append(outline(conn))
+        reset_repaired = snapshot(conn)
+        for number, failing in enumerate(iter_failing_connections(conn, fault)):
             reset()
             with (
                 Masters(failing) as masters,
@@ -127,7 +127,7 @@ def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):
             require_whole()
             require_undone(file)
     for failing in (
-        iter_failing_connections(link, fault) if scene != "drop" else ()
+        iter_failing_connections(conn, fault) if scene != "drop" else ()
     ):  # that is a restore
         reset_repaired()
         with contextlib.suppress(TargetError):

@@ -138,7 +138,7 @@ def require_true_first_line(result: Diagnoses) -> None:
     if is_all_well and result.job_health == "ok" and not result.accepted:
         assert first in GOOD_NEWS
     affected = {finding.queue for finding in result.found if finding.is_active_problem}
-    affected |= {concern.place.removeprefix("bull:") for concern in result.concerns}
+    affected |= {concern.queue_label.removeprefix("bull:") for concern in result.concerns}
     affected |= partly_checked
     for name in (
         affected - {""}

@@ -14,7 +14,7 @@ def started(tmp_path_factory):
 
 
 @pytest.fixture
-def link(started):
+def conn(started):
     started.call("FLUSHALL")
     with RedisConnection(Address(LOOPBACK, started.port)) as conn:
         yield conn

@@ -15,20 +15,20 @@ EVERY_FIX = repair_plan.RepairChoices("drop", "fail", "remove", "move", abandone
 QUEUES_PER_LOAD = 3
 
 
-def collect_false_alarms(link, runs, folder, packages=PACKAGES):
+def collect_false_alarms(conn, runs, folder, packages=PACKAGES):
     """Check and repair `runs` times under the healthy.mjs load; return the problems found."""
     script = Path(__file__).with_suffix(".mjs")
     alarms = []
     with contextlib.ExitStack() as stack:
         loads = []
         for package in packages:
-            command = [tiers.program("node"), script, str(link.address.port), package]
+            command = [tiers.program("node"), script, str(conn.address.port), package]
             loads.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)))
             stack.callback(loads[-1].kill)
         assert [load.stdout.readline() for load in loads] == [b"busy\n"] * len(loads)
         for run in range(runs):
             with (
-                check.open_check_session(link) as checked,
+                check.open_check_session(conn) as checked,
                 UndoFile(folder / f"repair-{run}") as export,
             ):
                 report = checked.report

@@ -76,7 +76,7 @@ def run_migration(
     old: Server, new: Server, service: Service, goal: MigrationGoal = MigrationGoal.MOVE
 ) -> MigrationResult:
     return run.migrate(
-        url(old), url(new), goal, agree=lambda _plan: True, clients_of=service, grace=3
+        url(old), url(new), goal, confirm=lambda _plan: True, clients_of=service, grace=3
     )
 
 

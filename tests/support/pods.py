@@ -102,8 +102,8 @@ class Pod:
     def call(self, *args: str | int, port: int = 0) -> replies.Reply:
         """Return the server's reply, or None if it does not respond."""
         address = Address(self.host, port or self.port, username="sturdis", password=PASSWORD)
-        with contextlib.suppress(SturdisError), RedisConnection(address, reply_seconds=60) as link:
-            return link.call(*args)
+        with contextlib.suppress(SturdisError), RedisConnection(address, reply_seconds=60) as conn:
+            return conn.call(*args)
         return None
 
     def info(self) -> dict[str, str]:

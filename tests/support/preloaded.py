@@ -73,14 +73,14 @@ class Process:
         self.returncode: int | None = None
         output = stdout if isinstance(stdout, int) else stdout.fileno()
         with Path(os.devnull).open() as nothing:
-            self._link = send_call(
+            self._conn = send_call(
                 [*map(str, arguments)],
                 streams=[nothing.fileno(), output, stderr.fileno() if stderr else 2],
                 env=dict(env or os.environ),
                 cwd=str(cwd or Path.cwd()),
                 program=program,
             )
-        self.pid = receive_number(self._link)
+        self.pid = receive_number(self._conn)
 
     def poll(self) -> int | None:
         """Return the exit status once it has ended."""
@@ -95,10 +95,10 @@ class Process:
             subprocess.TimeoutExpired: It did not within `timeout` seconds.
         """
         if self.returncode is None:
-            if not select.select([self._link], [], [], timeout)[0]:
+            if not select.select([self._conn], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired("sturdis", timeout or 0)
-            self.returncode = receive_number(self._link)
-            self._link.close()
+            self.returncode = receive_number(self._conn)
+            self._conn.close()
         return self.returncode
 
     def send_signal(self, number: int) -> None:
@@ -218,37 +218,37 @@ def _serve(listener: socket.socket) -> str:
             woken.recv(1)
             _report_exit_codes(links)
             continue
-        link = listener.accept()[0]
-        files = socket.recv_fds(link, 1, 3)[1]
-        with link.makefile() as sent:
+        conn = listener.accept()[0]
+        files = socket.recv_fds(conn, 1, 3)[1]
+        with conn.makefile() as sent:
             call = sent.readline()
         if not call.endswith("\n"):  # the caller has exited
-            link.close()
+            conn.close()
             continue
         pid = os.fork()
         if not pid:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            for other in (listener, woken, waking, link, *links.values()):
+            for other in (listener, woken, waking, conn, *links.values()):
                 other.close()
             return _set_up_child(json.loads(call), files)
         for number in files:  # so that pipe readers get EOF when the child exits
             os.close(number)
-        links[pid] = link
-        _send_number(link, pid)
+        links[pid] = conn
+        _send_number(conn, pid)
 
 
 def _report_exit_codes(links: dict[int, socket.socket]) -> None:
     """Answer each call that has ended with its exit status."""
     with contextlib.suppress(ChildProcessError):  # none is left
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            with links.pop(ended[0]) as link:
-                _send_number(link, os.waitstatus_to_exitcode(ended[1]))
+            with links.pop(ended[0]) as conn:
+                _send_number(conn, os.waitstatus_to_exitcode(ended[1]))
 
 
-def _send_number(link: socket.socket, number: int) -> None:
+def _send_number(conn: socket.socket, number: int) -> None:
     with contextlib.suppress(BrokenPipeError):  # the caller has exited
-        link.sendall(number.to_bytes(NUMBER_BYTES, signed=True))
+        conn.sendall(number.to_bytes(NUMBER_BYTES, signed=True))
 
 
 def _set_up_child(call: dict[str, Any], files: list[int]) -> str:

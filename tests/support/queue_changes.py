@@ -74,7 +74,7 @@ def change(
     )
     list(
         find.change_selected_jobs(
-            link=conn,
+            conn=conn,
             queue=QUEUE,
             action=action,
             selected=selection,

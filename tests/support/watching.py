@@ -25,8 +25,8 @@ class WebhookServer(ThreadingHTTPServer):
         self.headers: list[Mapping[str, str]] = []
         self.answer = b""
         self.beats = 0
-        self.place = f"{LOOPBACK}:{self.server_port}"
-        self.url = f"http://{self.place}/s3cret"
+        self.queue_label = f"{LOOPBACK}:{self.server_port}"
+        self.url = f"http://{self.queue_label}/s3cret"
 
     @property
     def notices(self) -> list[dict]:

@@ -50,7 +50,7 @@ class ServerExitedError(Exception):
 class TemporaryServer(NamedTuple):
     """A server that has loaded its data."""
 
-    link: RedisConnection
+    conn: RedisConnection
     address: Address
     """The server's Unix socket address."""
 

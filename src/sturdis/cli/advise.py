@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.queues.coverage import exit_code_for_read, format_gaps
-from sturdis.cli.queues.options import ServerOptions, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.options import json_option
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     is_flag=True,
     help="List all scaling options with their benefits, risks and effort.",
 )
-@server_options
+@add_server_options
 @json_option
 @click.pass_obj
 def command(
@@ -59,7 +59,7 @@ def command(
     server: str | None,
     verbose: bool,
     target: str | None,
-    place: ServerOptions,
+    server_options: ServerOptions,
 ) -> int:
     """Estimate spare capacity and suggest how to scale.
 
@@ -68,8 +68,8 @@ def command(
     """
     from sturdis.health.advise import run
 
-    spec = place.spec
-    request = place.resolve_target(output, target, "advise")
+    spec = server_options.spec
+    request = server_options.resolve_target(output, target, "advise")
     with spinner(f"measuring the load for {seconds:.0f}s"):
         advice = run.advise(
             request,

@@ -102,7 +102,7 @@ def command(
 
     try:
         result = (run.prepare if prepare else run_apply)(
-            target, loaded_spec, agree=progress.confirm, done=on_step_done
+            target, loaded_spec, confirm=progress.confirm, on_step=on_step_done
         )
     except KeyboardInterrupt:
         line.end()
@@ -350,7 +350,7 @@ def _result_to_dict(spec: "Spec", applied: "ApplyResult") -> dict[str, object]:
         "serves": applied.serves,
         "not_archived": _describe_backup_problem(applied) or None,
         "seconds": round(applied.seconds, 3),
-        "changed": len(applied.plan.mutating_steps) if applied.done else 0,
+        "changed": len(applied.plan.mutating_steps) if applied.is_applied else 0,
         "steps": [
             {
                 "action": step.action.value,

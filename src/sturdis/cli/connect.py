@@ -33,7 +33,7 @@ from sturdis.cli.shared.targets import TargetCommand
 @pass_server_options
 @json_option
 @click.pass_obj
-def command(output: Output, form: str, target: str | None, place: ServerOptions) -> None:
+def command(output: Output, form: str, target: str | None, server_options: ServerOptions) -> None:
     """Print BullMQ connection code for your application.
 
     The code includes the retry and timeout settings that keep workers running through a restart or
@@ -43,8 +43,8 @@ def command(output: Output, form: str, target: str | None, place: ServerOptions)
     from sturdis.deploy.connect import run
     from sturdis.model.bullmq import connection
 
-    spec = place.spec
-    login = run.find_login(place.resolve_target(output, target, "connect"), spec)
+    spec = server_options.spec
+    login = run.find_login(server_options.resolve_target(output, target, "connect"), spec)
     renderers = {
         "node": connection.render_typescript,
         "commonjs": connection.render_commonjs,

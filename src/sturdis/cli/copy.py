@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.options import ServerOptions, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -18,11 +18,13 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=TargetCommand)
-@server_options
+@add_server_options
 @json_option
 @click.argument("folder", type=click.Path(path_type=Path), metavar="DIR")
 @click.pass_obj
-def command(output: Output, target: str | None, folder: Path, place: ServerOptions) -> None:
+def command(
+    output: Output, target: str | None, folder: Path, server_options: ServerOptions
+) -> None:
     """Make a one-time copy of a running server's data.
 
     Rewrites the append-only file and copies it to DIR, which must be empty or new. The server keeps
@@ -35,7 +37,7 @@ def command(output: Output, target: str | None, folder: Path, place: ServerOptio
     """
     from sturdis.data.copy import run
 
-    request, spec = place.resolve_target_and_spec(output, target, "copy", str(folder))
+    request, spec = server_options.resolve_target_and_spec(output, target, "copy", str(folder))
     result = run.copy(folder, request, show_copy_progress, spec)
     if result.replica_of:
         output.warning(

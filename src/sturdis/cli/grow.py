@@ -86,8 +86,8 @@ def command(
             ),
             spec,
             seconds=run.RESIZE_TIMEOUT_SECONDS if seconds is None else seconds,
-            agree=progress.confirm,
-            done=progress.on_step_done,
+            confirm=progress.confirm,
+            on_step=progress.on_step_done,
             waiting=line.show,
         )
     except KeyboardInterrupt:
@@ -259,7 +259,7 @@ def _result_to_dict(deployment: _GrowTarget, grow_result: "GrowResult") -> dict[
         "claim": deployment.claims[0],
         "claims": list(deployment.claims),
         "size": growth.size,
-        "done": grow_result.done,
+        "done": grow_result.is_applied,
         "seconds": round(grow_result.seconds, 3),
         "podRanOn": grow_result.ran_on,
         "waits": growth.waits,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.options import ServerOptions, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.durations import Seconds
@@ -93,7 +93,7 @@ if TYPE_CHECKING:
     metavar="FILE",
     help="Read the new server's password from this file, if it differs from the old one.",
 )
-@server_options
+@add_server_options
 @json_option
 @click.pass_obj
 def command(
@@ -109,7 +109,7 @@ def command(
     seconds: float,
     grace: float,
     to_password_file: str | None,
-    place: ServerOptions,
+    server_options: ServerOptions,
 ) -> int:
     """Move all data to another server without losing jobs.
 
@@ -129,10 +129,10 @@ def command(
 
     goal = _parse_goal(confirm=confirm, abort=abort, forward=forward, copies=copies)
     subcommand = ("migrate", "--from", source, "--to", target or "ADDRESS")
-    old = place.reach.server(output, source, *subcommand)
-    spec = place.spec
+    old = server_options.reach.server(output, source, *subcommand)
+    spec = server_options.spec
     new = _resolve_new_server(
-        output, target, place, password_file=to_password_file, subcommand=subcommand
+        output, target, server_options, password_file=to_password_file, subcommand=subcommand
     )
     with _MigrationProgress(
         output=output, forward=forward, dry_run=dry_run, yes=yes, line=StageProgress(output)
@@ -143,9 +143,9 @@ def command(
             run.migrate_and_forward(
                 old,
                 new,
-                agree=confirm_plan,
-                done=progress.print_result,
-                tell=show_stage,
+                confirm=confirm_plan,
+                on_switch=progress.print_result,
+                on_progress=show_stage,
                 grace=grace,
             )
             return 0
@@ -153,8 +153,8 @@ def command(
             old,
             new,
             goal,
-            agree=confirm_plan,
-            tell=show_stage,
+            confirm=confirm_plan,
+            on_progress=show_stage,
             seconds=seconds,
             grace=grace,
             copies=copies,
@@ -172,7 +172,7 @@ def _is_former_master_used(result: "MigrationResult") -> bool:
 def _resolve_new_server(
     output: Output,
     target: str | None,
-    place: ServerOptions,
+    server_options: ServerOptions,
     password_file: str | None,
     subcommand: tuple[str, ...],
 ) -> "TargetRequest | ClusterRequest":
@@ -181,10 +181,10 @@ def _resolve_new_server(
     Raises:
         UsageError: Neither or both were specified.
     """
-    where = place.where
-    reach = place.reach
+    where = server_options.where
+    reach = server_options.reach
     if where.is_cluster_selected(target):
-        commands = make_command_builder(place.spec_file, place.environment)
+        commands = make_command_builder(server_options.spec_file, server_options.environment)
         return ConnectionOptions(password_file, DEFAULT_TLS).build_cluster_request(
             output, where, typed=commands
         )
@@ -271,7 +271,7 @@ class _MigrationProgress(AbstractContextManager["_MigrationProgress"]):
         self.line.end()
         if self.output.json:
             self.output.print_json(_result_to_dict(moved) | {"dry_run": self.dry_run})
-        elif moved.done or moved.plan.is_done:
+        elif moved.is_applied or moved.plan.is_done:
             self.output.text(_format_result(moved))
 
 
@@ -419,7 +419,7 @@ def _format_result(result: "MigrationResult") -> str:
     if goal == "abort":
         current, previous = previous, current
     name = plan.pod if plan.pod and previous == plan.source else previous
-    if not result.done:
+    if not result.is_applied:
         return screen.join_sections(
             screen.format_headline(f"Nothing to do: {current} already accepts writes."),
             screen.join_lines(*_format_warnings(result, name)),
@@ -512,7 +512,7 @@ def _result_to_dict(result: "MigrationResult") -> dict[str, object]:
         "from": plan.source,
         "to": plan.target,
         "target": plan.target,
-        "done": result.done,
+        "done": result.is_applied,
         "nothing_to_do": plan.is_done,
         "paused_seconds": round(result.paused, 3),
         "queues": len(plan.survey.queues),

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.options import ServerOptions, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.options import json_option
@@ -31,7 +31,7 @@ STATE_COLORS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
     is_flag=True,
     help="Exit with code 3 if a queue does not exist or cannot be checked.",
 )
-@server_options
+@add_server_options
 @json_option
 @click.argument("queues", nargs=-1, required=True, metavar="QUEUE…")
 @click.pass_obj
@@ -41,7 +41,7 @@ def command(
     seconds: float,
     strict: bool,
     queues: tuple[str, ...],
-    place: ServerOptions,
+    server_options: ServerOptions,
 ) -> int:
     """Check that workers are processing a queue.
 
@@ -53,7 +53,7 @@ def command(
     """
     from sturdis.health.probe import run
 
-    request, spec = place.resolve_target_and_spec(output, target, "probe", *queues)
+    request, spec = server_options.resolve_target_and_spec(output, target, "probe", *queues)
     result = run.probe(queues, request, seconds=seconds, spec=spec)
     if result.replica_of:
         output.warning(

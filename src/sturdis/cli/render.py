@@ -103,7 +103,7 @@ def command(
         spec = load_spec(spec_file, environment)
         if folder is not None or check:
             plan = run.render_compose(
-                folder or Path(), spec, environment=environment, agree=confirm
+                folder or Path(), spec, environment=environment, confirm=confirm
             )
             return _report_changes(output, plan, check, yes=yes)
         _print_compose(output, spec, environment)
@@ -116,7 +116,7 @@ def command(
             folder or Path(),
             spec_file=spec_file,
             environment=environment,
-            agree=confirm,
+            confirm=confirm,
             helm=helm,
             commands=make_command_builder(spec_file, None),
         )

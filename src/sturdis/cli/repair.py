@@ -45,7 +45,7 @@ def format_result(repaired: "RepairResult", *, dry_run: bool, server: str | None
                 "The files are intact, but these problems remain", _summarize_messages(plan.signs)
             ),
         )
-    if dry_run or not repaired.done:
+    if dry_run or not repaired.is_applied:
         return screen.join_sections(format_plan(plan), screen.DRY_RUN_MESSAGE if dry_run else "")
     skipped = ""
     if keys := plan.losses.unplaced_keys:
@@ -134,7 +134,7 @@ def format_undo_result(undone: "UndoResult") -> str:
             f"Nothing to undo: {undone.folder} was never repaired, or the repair was already "
             f"undone."
         )
-    if not undone.done:
+    if not undone.is_applied:
         return screen.join_lines(
             screen.format_headline(f"This restores the damaged files from {undone.source}."),
             screen.wrap_paragraph(
@@ -356,7 +356,7 @@ def result_to_dict(repaired: "RepairResult") -> dict[str, object]:
     return {
         "folder": plan.folder,
         "needed": plan.is_needed,
-        "done": repaired.done,
+        "done": repaired.is_applied,
         "finished": repaired.finished,
         "server": plan.server,
         "copy": plan.keep,
@@ -486,14 +486,14 @@ def command(
         dry_run=dry_run,
         server=server,
         keep=keep,
-        tell=show_copy_progress,
+        on_progress=show_copy_progress,
         assume_database=assume_database,
     )
     if output.json:
         output.print_json(result_to_dict(result) | {"dry_run": dry_run})
     else:
         output.text(format_result(result, dry_run=dry_run, server=server))
-    return UNDETERMINED if result.done and result.plan.unknown_jobs else OK
+    return UNDETERMINED if result.is_applied and result.plan.unknown_jobs else OK
 
 
 def _format_yes_hint() -> str:
@@ -514,10 +514,10 @@ def _undo_repair(
         cli_output.confirm("Undo the repair?", yes=yes, refused="nothing was changed", do=advice)
         return True
 
-    result = undo.undo(data, agree=confirm, keep=keep, tell=show_copy_progress)
+    result = undo.undo(data, confirm=confirm, keep=keep, on_progress=show_copy_progress)
     values = {
         "folder": result.folder,
-        "done": result.done,
+        "done": result.is_applied,
         "from": result.source,
         "copy": result.keep,
         "dry_run": dry_run,

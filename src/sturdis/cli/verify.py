@@ -65,7 +65,7 @@ def command(
     junit: str | None,
     verbose: bool,
     target: str | None,
-    place: ServerOptions,
+    server_options: ServerOptions,
     ignore: tuple[str, ...] = (),
 ) -> int:
     """Check whether a Redis server can lose jobs.
@@ -80,15 +80,15 @@ def command(
 
     _reject_conflicting_options(read_only=read_only, write=write)
     try:
-        spec = place.spec
+        spec = server_options.spec
         report = run.verify(
-            place.resolve_target(output, target, "verify"),
+            server_options.resolve_target(output, target, "verify"),
             spec=spec,
             metrics_url=metrics_url,
             read_only=read_only,
             write=write,
             dry_run=dry_run,
-            agree=functools.partial(_confirm_restart, output, yes, dry_run) if restart else None,
+            confirm=functools.partial(_confirm_restart, output, yes, dry_run) if restart else None,
             announce=functools.partial(_announce_server, output, asks=restart),
             ignore=collect_ignore_rules(output, ignore, spec),
         )

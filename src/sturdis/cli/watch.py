@@ -152,7 +152,7 @@ def command(
     error_texts: bool,
     state: str | Path | None,
     target: str | None,
-    place: ServerOptions,
+    server_options: ServerOptions,
 ) -> int:
     """Send an alert when something breaks.
 
@@ -163,8 +163,8 @@ def command(
     from sturdis.health.watch.run import Watcher, WatchSettings
 
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
-    spec = place.spec
-    target_request = partial(place.resolve_target, output, target, "watch")
+    spec = server_options.spec
+    target_request = partial(server_options.resolve_target, output, target, "watch")
     state, state_location = parse_state_option(state)
     if silence is not None:
         return _silence_alerts(
@@ -409,8 +409,8 @@ class AlertPrinter:
 
 
 def _print_alerts(output: Output, view: "WatchView") -> None:
-    if view.told:
-        message = view.deployment.build_message(view.target, view.told)
+    if view.notices:
+        message = view.deployment.build_message(view.target, view.notices)
         if output.json:
             output.print_json(message.to_dict())
         else:

@@ -378,11 +378,11 @@ def raise_combined_error(failed: Sequence[SturdisError]) -> None:
         )
 
 
-def format_write_advice(error: Exception, place: str) -> str:
-    """Return advice for a full or unwritable directory, with `place` appended."""
+def format_write_advice(error: Exception, location: str) -> str:
+    """Return advice for a full or unwritable directory, with `location` appended."""
     if isinstance(error, OSError) and error.errno not in DISK_FULL_ERRNOS:
-        return f"make sure that this user can write to the directory{place}"
-    return f"free some disk space{place}"
+        return f"make sure that this user can write to the directory{location}"
+    return f"free some disk space{location}"
 
 
 def _still_running_error(folder: Path) -> DrillError:

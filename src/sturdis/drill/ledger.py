@@ -48,19 +48,19 @@ class DrillJobHistory:
     in_doubt: AddOutcomeUnknown | None
     started: tuple[JobStarted, ...]
     failed_on_purpose: tuple[PlannedJobFailure, ...]
-    done: tuple[JobProcessed, ...]
+    completions: tuple[JobProcessed, ...]
     surveyed: tuple[ScannedJob, ...]
     """Copies of the job found in Redis. Usually one, but none if gone or several if added twice."""
 
     @property
     def was_added(self) -> bool:
         """Whether the job ran or exists in Redis, even if it was never acknowledged."""
-        return bool(self.started or self.failed_on_purpose or self.done or self.surveyed)
+        return bool(self.started or self.failed_on_purpose or self.completions or self.surveyed)
 
     @property
     def worker_events(self) -> tuple[JobStarted | PlannedJobFailure | JobProcessed, ...]:
         """All events that workers logged for the job."""
-        return (*self.started, *self.failed_on_purpose, *self.done)
+        return (*self.started, *self.failed_on_purpose, *self.completions)
 
     @property
     def seen_at(self) -> int:
@@ -102,7 +102,7 @@ def _build_history(uuid: str, events: list[JobEvent], copies: list[ScannedJob]) 
         in_doubt=next((event for event in events if isinstance(event, AddOutcomeUnknown)), None),
         started=tuple(event for event in events if isinstance(event, JobStarted)),
         failed_on_purpose=tuple(event for event in events if isinstance(event, PlannedJobFailure)),
-        done=tuple(event for event in events if isinstance(event, JobProcessed)),
+        completions=tuple(event for event in events if isinstance(event, JobProcessed)),
         surveyed=tuple(sorted(copies, key=lambda job: (job.job_id, job.state.value))),
     )
 
@@ -277,7 +277,7 @@ def build_ledger(events: Iterable[Event], survey: JobScan) -> JobLedger:
         entries=tuple(sorted(entries, key=lambda entry: (entry.acknowledged_at, entry.uuid))),
         unpromised=_count_unacknowledged(jobs),
         duplicates=sum(map(count_duplicates_by_cause, jobs), Counter[DuplicateCause]()),
-        done_twice=sum(len(job.done) > 1 for job in jobs),
+        done_twice=sum(len(job.completions) > 1 for job in jobs),
         parents_early=tuple(_find_early_parents(histories)),
         delayed_early=tuple(job.uuid for job in jobs if _has_started_early(job)),
         strangers=tuple(job.uuid for job in jobs if job.intent is None),
@@ -357,7 +357,7 @@ def _get_queue_name(job: DrillJobHistory) -> str:
 
 
 def _classify_job(job: DrillJobHistory) -> tuple[JobOutcome, str]:
-    if job.done:
+    if job.completions:
         return JobOutcome.PROCESSED, ""
     copies = [_classify_copy(copy) for copy in job.surveyed]
     if not copies:
@@ -399,7 +399,7 @@ def _find_early_parents(jobs: Mapping[str, DrillJobHistory]) -> list[str]:
     for child in jobs.values():
         parent = jobs.get(child.intent.parent) if child.intent else None
         if parent and parent.started:
-            done_at = child.done[0].at if child.done else None
+            done_at = child.completions[0].at if child.completions else None
             if done_at is None or parent.started[0].at < done_at:
                 early_parents.add(parent.uuid)
     return sorted(early_parents)
@@ -614,13 +614,15 @@ def _count_idle_workers(events: Sequence[Event]) -> int | None:
     if not restarted_at or last_added_at - restarted_at < MIN_OBSERVATION_MS:
         return None
     queues = {event.uuid: event.queue for event in events if isinstance(event, AddAttempted)}
-    done = [event for event in events if isinstance(event, JobProcessed) and event.uuid in queues]
+    processed = [
+        event for event in events if isinstance(event, JobProcessed) and event.uuid in queues
+    ]
     busy = {
         (event.worker, queues[event.uuid])
-        for event in done
+        for event in processed
         if event.at > (restarted_at + last_added_at) / 2
     }
-    return len({event.worker for event in done}) * len(set(queues.values())) - len(busy)
+    return len({event.worker for event in processed}) * len(set(queues.values())) - len(busy)
 
 
 def _count_reused_ids(events: Sequence[Event]) -> int:

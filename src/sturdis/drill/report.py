@@ -251,7 +251,7 @@ def _iter_duplicated_jobs(events: Iterable[Event], survey: JobScan) -> Iterable[
         causes = ledger.count_duplicates_by_cause(job)
         if causes:
             counts = _format_causes(causes)
-            suffix = f", processed {len(job.done)} times" if len(job.done) > 1 else ""
+            suffix = f", processed {len(job.completions)} times" if len(job.completions) > 1 else ""
             yield AffectedJob(uuid, job.started[0].at, counts + suffix)
 
 

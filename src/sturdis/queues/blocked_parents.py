@@ -21,7 +21,7 @@ _CHILD_ERROR_PATTERN = re.compile(rb"child ([^\s:]+:.+:.+) failed")
 
 
 def record_blocked_parents(
-    link: RedisConnection, queue: Queue, matches: Iterable[JobMatch], blocked: set[bytes]
+    conn: RedisConnection, queue: Queue, matches: Iterable[JobMatch], blocked: set[bytes]
 ) -> Iterator[JobMatch]:
     """Yield all matches. A blocked parent is added to `blocked` before it is yielded."""
     remaining = iter(matches)
@@ -30,9 +30,9 @@ def record_blocked_parents(
         keys = [queue.key(match.job.id + suffix) for match in failed for suffix in _CHILD_SETS]
         # Most jobs have no children.
         if any(map(_get_failed_child, failed)) or (
-            keys and execute_pipeline(link, [("EXISTS", *keys)])[0]
+            keys and execute_pipeline(conn, [("EXISTS", *keys)])[0]
         ):
-            blocked.update(_find_blocked_ids(link, queue, failed))
+            blocked.update(_find_blocked_ids(conn, queue, failed))
         yield from batch
 
 
@@ -43,7 +43,7 @@ def _get_failed_child(match: JobMatch) -> bytes:
 
 
 def _find_blocked_ids(
-    link: RedisConnection, queue: Queue, matches: Sequence[JobMatch]
+    conn: RedisConnection, queue: Queue, matches: Sequence[JobMatch]
 ) -> Iterator[bytes]:
     reads = (
         [
@@ -54,7 +54,7 @@ def _find_blocked_ids(
         ]
         for match in matches
     )
-    for match, replies in zip(matches, execute_batches(link, reads), strict=True):
+    for match, replies in zip(matches, execute_batches(conn, reads), strict=True):
         has_failed_child, has_pending_child, counters, is_awaited, has_result = replies
         starts, *endings = map(as_int, as_array(counters) or (0,))
         # A processor that calls moveToWaitingChildren() waits again, so its retry is safe.

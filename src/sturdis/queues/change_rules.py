@@ -73,7 +73,7 @@ class JobChangePlan(Struct, frozen=True):
 
 
 def plan_change(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     action: Action,
     search: JobSearch,
@@ -85,7 +85,7 @@ def plan_change(
     """Select the jobs for an action, without changing anything.
 
     Args:
-        link: The Redis connection.
+        conn: The Redis connection.
         queue: The queue to search.
         action: The action to perform.
         search: Job filters, applied to the states from `get_search_states`.
@@ -98,24 +98,24 @@ def plan_change(
             can be changed.
         RefusedError: The user lacks permission to read the queue.
     """
-    major = version_detection.detect_version(link, queue, release)
-    is_unknown = action == "retry" and version_detection.is_release_unknown(link, queue, release)
+    major = version_detection.detect_version(conn, queue, release)
+    is_unknown = action == "retry" and version_detection.is_release_unknown(conn, queue, release)
     unevaluated = UnevaluatedJobs()
     unchanged: dict[bytes, str] = {}
-    matches = find.find_jobs(link, queue, search, searched=searched, unevaluated=unevaluated)
+    matches = find.find_jobs(conn, queue, search, searched=searched, unevaluated=unevaluated)
     parents: set[bytes] = set()
     if action == "retry":
-        matches = blocked_parents.record_blocked_parents(link, queue, matches, parents)
+        matches = blocked_parents.record_blocked_parents(conn, queue, matches, parents)
         matches = (match for match in matches if search.ids or match.job.id not in parents)
     selected = find.build_selection(
         find.filter_changeable(
-            link, queue, action, found=matches, stayed=unchanged, is_release_unknown=is_unknown
+            conn, queue, action, found=matches, stayed=unchanged, is_release_unknown=is_unknown
         ),
         search,
     )
     if not search.ids:
         unchanged |= dict.fromkeys(sorted(parents), blocked_parents.SKIP_REASON)
-    skipped = _find_skipped_jobs(link, queue, search, [unchanged, *selected.places.values()])
+    skipped = _find_skipped_jobs(conn, queue, search, [unchanged, *selected.places.values()])
     if skipped and not (selected.count or unchanged):
         raise UsageError(
             "usage",
@@ -141,13 +141,13 @@ def plan_change(
 
 
 def _find_skipped_jobs(
-    link: RedisConnection, queue: Queue, search: JobSearch, matched: Sequence[Container[bytes]]
+    conn: RedisConnection, queue: Queue, search: JobSearch, matched: Sequence[Container[bytes]]
 ) -> dict[bytes, str]:
     missing = [job for job in search.ids if not any(job in ids for ids in matched)]
     if not missing:
         return {}
-    existing = lookup.find_existing_ids(link, queue, missing)
-    states = {job: state for job, (state, _) in lookup.find_states(link, queue, existing).items()}
+    existing = lookup.find_existing_ids(conn, queue, missing)
+    states = {job: state for job, (state, _) in lookup.find_states(conn, queue, existing).items()}
 
     def get_reason(job: bytes) -> str:
         if job not in existing:
@@ -166,7 +166,7 @@ def describe_skipped_jobs(skipped: Mapping[bytes, str]) -> str:
     )
 
 
-def require_known_version(link: RedisConnection, wanted: JobChangePlan) -> None:
+def require_known_version(conn: RedisConnection, wanted: JobChangePlan) -> None:
     """Reject a plan that depends on the BullMQ version if the version is unknown.
 
     Raises:
@@ -174,7 +174,7 @@ def require_known_version(link: RedisConnection, wanted: JobChangePlan) -> None:
     """
     if wanted.action == "remove" or wanted.release:
         return
-    if find.is_version_dependent(link, wanted.queue, wanted.selected):
+    if find.is_version_dependent(conn, wanted.queue, wanted.selected):
         why = (
             "each version stores prioritized jobs, child jobs and the jobs of paused queues "
             "differently"
@@ -183,7 +183,7 @@ def require_known_version(link: RedisConnection, wanted: JobChangePlan) -> None:
 
 
 def apply_plan(
-    link: RedisConnection,
+    conn: RedisConnection,
     wanted: JobChangePlan,
     export: UndoFile,
     stayed: dict[bytes, str] | None = None,
@@ -197,7 +197,7 @@ def apply_plan(
     pending = {job: state for state, jobs in positions.items() for job in jobs}
     total = 0
     change = JobChanger(
-        link=link,
+        conn=conn,
         action=wanted.action,
         queue=wanted.queue,
         export=export,
@@ -221,7 +221,7 @@ def should_export(action: Action, *, is_requested: bool) -> bool:
 
 
 def execute(
-    link: RedisConnection,
+    conn: RedisConnection,
     wanted: JobChangePlan,
     file: Path | None,
     *,
@@ -238,21 +238,21 @@ def execute(
         SturdisError: Propagated from `require_known_version` or
             `find.change_selected_jobs`.
     """
-    require_known_version(link, wanted)
+    require_known_version(conn, wanted)
     total = 0
     export_path = file and str(file.absolute())
     entry: dict[str, object] = {"queue": wanted.queue.base, "jobs": 0, "export": export_path}
     with (
         log.record_change(wanted.action, server, entry, warn),
-        UndoFile(file, server=server, db=link.db, reason=wanted.action) as export,
+        UndoFile(file, server=server, db=conn.db, reason=wanted.action) as export,
     ):
-        for total in apply_plan(link, wanted, export, stayed):
+        for total in apply_plan(conn, wanted, export, stayed):
             entry["jobs"] = total
             changed(total)
     return total
 
 
-def pause(link: RedisConnection, queue: Queue, why: str, release: int | None = None) -> bool:
+def pause(conn: RedisConnection, queue: Queue, why: str, release: int | None = None) -> bool:
     """Pause a queue, and record who did it and why. Return False if it was already paused.
 
     Raises:
@@ -260,22 +260,22 @@ def pause(link: RedisConnection, queue: Queue, why: str, release: int | None = N
             be determined.
         SturdisError: Propagated from `pausing.pause`.
     """
-    major = version_detection.detect_pause_version(link, queue, release)
+    major = version_detection.detect_pause_version(conn, queue, release)
     if not major:
         raise version_detection.unknown_version_error(
             queue, "pausing works differently depending on the version"
         )
     return pausing.pause(
-        link, queue, major, PauseRecord(log.get_username(), why, log.format_current_time())
+        conn, queue, major, PauseRecord(log.get_username(), why, log.format_current_time())
     )
 
 
-def resume(link: RedisConnection, queue: Queue, *, force: bool = False) -> bool:
+def resume(conn: RedisConnection, queue: Queue, *, force: bool = False) -> bool:
     """Resume a queue, or return False if it was not paused.
 
     Raises the same errors as `pause`, and `usage` for a migrated queue unless `force` is set.
     """
-    note = parse_pause(link.call("HGET", queue.key("meta"), PAUSE_FIELD))
+    note = parse_pause(conn.call("HGET", queue.key("meta"), PAUSE_FIELD))
     if note and note.migrated_to and not force:
         raise UsageError(
             "usage",
@@ -283,4 +283,4 @@ def resume(link: RedisConnection, queue: Queue, *, force: bool = False) -> bool:
             why=f"its jobs were moved to {make_printable(note.migrated_to)}, and would run twice",
             do="point your application to that server. If it has lost the jobs, add --force",
         )
-    return pausing.resume(link, queue, version_detection.detect_version(link, queue))
+    return pausing.resume(conn, queue, version_detection.detect_version(conn, queue))

@@ -84,7 +84,7 @@ class ChangeBatchResult(Struct, frozen=True):
 
 
 def change_jobs(
-    link: RedisConnection,
+    conn: RedisConnection,
     action: Action,
     queue: Queue,
     state: str,
@@ -96,7 +96,7 @@ def change_jobs(
     """Export jobs, change the ones still in `state`, and yield the result of each batch.
 
     Args:
-        link: The connection, with the queue's database selected.
+        conn: The connection, with the queue's database selected.
         action: The action to perform.
         queue: The queue containing the jobs.
         state: The state name.
@@ -111,12 +111,12 @@ def change_jobs(
         TargetError: `target.not_allowed` if the server rejects the script.
     """
     yield from JobChanger(
-        link=link, action=action, queue=queue, export=export, release=release
+        conn=conn, action=action, queue=queue, export=export, release=release
     ).steps({state: places})
 
 
 def preview(
-    link: RedisConnection,
+    conn: RedisConnection,
     action: Action,
     queue: Queue,
     state: str,
@@ -131,11 +131,11 @@ def preview(
     part = lists.STATES_BY_NAME[state].part
     option = "preview?" if is_release_unknown else "preview"
     return _parse_batch_result(
-        scripts.run(link, "change", queue, 0, action, option, part, "", 0, 0, "", "", *ids)
+        scripts.run(conn, "change", queue, 0, action, option, part, "", 0, 0, "", "", *ids)
     )
 
 
-def limit_insertions(link: RedisConnection, queue: Queue, release: int, size: int) -> int:
+def limit_insertions(conn: RedisConnection, queue: Queue, release: int, size: int) -> int:
     """Reduce a batch size for Bull and BullMQ 3, which search the list for each prioritized job."""
     if dialects.has_behavior(release, "prioritized_set"):
         return size
@@ -144,21 +144,21 @@ def limit_insertions(link: RedisConnection, queue: Queue, release: int, size: in
         ("LLEN", queue.key("wait")),
         ("LLEN", queue.key("paused")),
     ]
-    has_priorities, *lengths = map(as_int, execute_pipeline(link, reads))
+    has_priorities, *lengths = map(as_int, execute_pipeline(conn, reads))
     return (
         max(1, min(size, MAX_LIST_COMPARISONS // max(1, sum(lengths)))) if has_priorities else size
     )
 
 
 def clean_oldest(
-    link: RedisConnection, queue: Queue, state: str, before_ms: int, skipped: int
+    conn: RedisConnection, queue: Queue, state: str, before_ms: int, skipped: int
 ) -> ChangeBatchResult:
     """Delete one batch of the oldest finished jobs without saving them.
 
     The script selects the jobs on the server to avoid transferring their IDs.
 
     Args:
-        link: The connection, with the queue's database selected.
+        conn: The connection, with the queue's database selected.
         queue: The queue to clean.
         state: `completed` or `failed`.
         before_ms: Only delete jobs that finished before this Unix time.
@@ -171,15 +171,15 @@ def clean_oldest(
     """
     ranks = (skipped, skipped + CLEAN_BATCH_SIZE - 1)
     step = _parse_batch_result(
-        scripts.run(link, "change", queue, 0, "clean", "", state, f"({before_ms}", *ranks, "", "")
+        scripts.run(conn, "change", queue, 0, "clean", "", state, f"({before_ms}", *ranks, "", "")
     )
     if not step.changed:
-        require_success(link, "clean", queue, step)
+        require_success(conn, "clean", queue, step)
     return step
 
 
 def require_success(
-    link: RedisConnection, action: Action, queue: Queue, step: ChangeBatchResult
+    conn: RedisConnection, action: Action, queue: Queue, step: ChangeBatchResult
 ) -> None:
     """Raise an error if the batch failed.
 
@@ -188,7 +188,7 @@ def require_success(
     """
     if step.error:
         raise scripts.script_rejected_error(
-            link, f"{action} jobs in {queue}", queue, step.error.encode()
+            conn, f"{action} jobs in {queue}", queue, step.error.encode()
         )
 
 
@@ -211,7 +211,7 @@ def _parse_batch_result(reply: Reply) -> ChangeBatchResult:
 class JobChanger:
     """Applies an action to a queue's jobs. See `change_jobs` for the meaning of the fields."""
 
-    link: RedisConnection
+    conn: RedisConnection
     action: Action
     queue: Queue
     export: UndoFile
@@ -232,11 +232,11 @@ class JobChanger:
 
         Raises the same errors as `change_jobs`.
         """
-        budget.get_budget(self.link).purpose = "change"
+        budget.get_budget(self.conn).purpose = "change"
         for state, jobs in places.items():
             self._state = state
             if self._export_id and not self._is_recorded:
-                history.require_readable(self.link, self.queue)
+                history.require_readable(self.conn, self.queue)
                 self._run_script("begin", ())
                 self._is_recorded = True
             is_list = lists.STATES_BY_NAME[self._state].count == "LLEN"
@@ -246,7 +246,7 @@ class JobChanger:
                     self._change_list_jobs(jobs) if is_list else self._change_sorted_set_jobs(jobs)
                 ):
                     yield step
-                    require_success(self.link, self.action, self.queue, step)
+                    require_success(self.conn, self.action, self.queue, step)
             finally:
                 self._mark_unchanged([*self._saved])
 
@@ -263,7 +263,7 @@ class JobChanger:
     def _batch_size(self) -> int:
         limit = CLEAN_BATCH_SIZE if self.action == "clean" else BATCH_SIZE
         if self.action == "promote":
-            limit = limit_insertions(self.link, self.queue, self.release, limit)
+            limit = limit_insertions(self.conn, self.queue, self.release, limit)
         return max(1, min(limit, MAX_COMPARED_BYTES // self.fingerprints.max_bytes))
 
     def _change_sorted_set_jobs(
@@ -288,7 +288,7 @@ class JobChanger:
         This ensures that each job is restored after its predecessor.
         """
         key = self.queue.key(lists.STATES_BY_NAME[self._state].part)
-        cursor = ListCursor(self.link, key)
+        cursor = ListCursor(self.conn, key)
         pending = set(positions)
         margin = INITIAL_OFFSET_MARGIN
         while pending:
@@ -321,7 +321,7 @@ class JobChanger:
         if self.export.path is None or not positions:
             return
         saved_ids: list[bytes] = []
-        for jobs in reader.read_raw_jobs(self.link, self.queue, positions):
+        for jobs in reader.read_raw_jobs(self.conn, self.queue, positions):
             self.export.save(self.queue, self._state, jobs, self.release, self._read_counter(jobs))
             saved_ids += (job.id for job in jobs)
         self.export.sync()
@@ -332,7 +332,7 @@ class JobChanger:
         numeric = (job for job in jobs if identity.may_be_generated(job.id))
         if all(identity.is_generated(job.id, job.fields.get(b"opts")) for job in numeric):
             return 0
-        return max(0, as_int(self.link.call("GET", self.queue.key("id"))))
+        return max(0, as_int(self.conn.call("GET", self.queue.key("id"))))
 
     def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> ChangeBatchResult:
         sent = self._saved.intersection(ids)
@@ -363,11 +363,11 @@ class JobChanger:
             b" ".join(self.fingerprints.fields),
             b"".join(planned),
         )
-        return scripts.run(self.link, "change", self.queue, self.release, *task, *ids)
+        return scripts.run(self.conn, "change", self.queue, self.release, *task, *ids)
 
     def _find_unchanged_ids(self, ids: set[bytes]) -> set[bytes]:
         """Return the IDs of jobs confirmed to still exist in the same state."""
         with suppress(RefusedError, TargetError):
-            existing = lookup.find_existing_ids(self.link, self.queue, [*ids])
-            return {*lookup.find_positions(self.link, self.queue, self._state, existing)}
+            existing = lookup.find_existing_ids(self.conn, self.queue, [*ids])
+            return {*lookup.find_positions(self.conn, self.queue, self._state, existing)}
         return set()

@@ -75,7 +75,7 @@ class CleanPlan(Struct, frozen=True):
 
 
 def plan_cleanup(
-    link: RedisConnection,
+    conn: RedisConnection,
     names: Sequence[Queue],
     retention: Retention,
     *,
@@ -85,7 +85,7 @@ def plan_cleanup(
     """Scan all keys on all cluster masters and return a plan of what can be deleted.
 
     Args:
-        link: The Redis connection.
+        conn: The Redis connection.
         names: The queues to clean. If empty, include all queues on the server, or in
             the database specified in the URL.
         retention: The retention policy.
@@ -98,15 +98,15 @@ def plan_cleanup(
         RefusedError: The user lacks permission to read the queues.
     """
     for name in names:
-        discovery.require_queue(link, name)
-    now_ms = _get_server_time_ms(link)
+        discovery.require_queue(conn, name)
+    now_ms = _get_server_time_ms(conn)
     parts: list[PlannedDeletion] = []
-    with Masters(link, one_node=whole_node) as masters:
+    with Masters(conn, one_node=whole_node) as masters:
         usage = memory.get_total_usage(masters)
         if names:
             candidates = queue_reader.QueueNameScan(((None, tuple(names)),), 0, 0)
         else:
-            own_db_only = link.has_explicit_db and not whole_node
+            own_db_only = conn.has_explicit_db and not whole_node
             candidates = queue_reader.find_queue_names(
                 masters, own_db_only=own_db_only, progress=progress
             )
@@ -123,7 +123,7 @@ def plan_cleanup(
                     )
         coverage = search.update_coverage(snapshot.coverage, masters)
         planned = {
-            queue for queue in snapshot.figures if masters.get_master_name(queue) in masters.links
+            queue for queue in snapshot.figures if masters.get_master_name(queue) in masters.conns
         }
         if names and planned >= set(names):
             coverage = SearchCoverage(unread=coverage.unread)  # other masters do not matter
@@ -131,30 +131,30 @@ def plan_cleanup(
 
 
 def _plan_deletions(
-    link: RedisConnection, all_stats: Sequence[QueueStats], retention: Retention, now_ms: int
+    conn: RedisConnection, all_stats: Sequence[QueueStats], retention: Retention, now_ms: int
 ) -> Iterator[PlannedDeletion]:
     for state, seconds in retention.iter_max_ages():
         counts = {stats.queue: stats.counts.get(state, 0) for stats in all_stats}
-        yield from _plan_job_deletions(link, state, counts, now_ms - round(1000 * seconds))
+        yield from _plan_job_deletions(conn, state, counts, now_ms - round(1000 * seconds))
     yield from _plan_event_trims(
-        link, [stats.queue for stats in all_stats if stats.events > TRIMMED_STREAM_LENGTH]
+        conn, [stats.queue for stats in all_stats if stats.events > TRIMMED_STREAM_LENGTH]
     )
 
 
-def _get_server_time_ms(link: RedisConnection) -> int:
+def _get_server_time_ms(conn: RedisConnection) -> int:
     """Return the server's time, which matches the workers' clocks better than local time."""
-    match link.call("TIME"):
+    match conn.call("TIME"):
         case (bytes(seconds), bytes(microseconds)):
             return 1000 * int(seconds) + int(microseconds) // 1000
     return time.time_ns() // 1_000_000
 
 
 def _plan_job_deletions(
-    link: RedisConnection, state: str, counts: dict[Queue, int], before_ms: int
+    conn: RedisConnection, state: str, counts: dict[Queue, int], before_ms: int
 ) -> Iterator[PlannedDeletion]:
     names = [queue for queue, size in counts.items() if size]
     old_counts = execute_pipeline(
-        link, (("ZCOUNT", queue.key(state), "-inf", f"({before_ms}") for queue in names)
+        conn, (("ZCOUNT", queue.key(state), "-inf", f"({before_ms}") for queue in names)
     )
     pairs = zip(names, map(as_int, old_counts), strict=True)
     largest_first = sorted((pair for pair in pairs if pair[1]), key=lambda pair: -pair[1])
@@ -162,7 +162,7 @@ def _plan_job_deletions(
         if rank >= MAX_QUEUES_MEASURED:
             yield PlannedDeletion(queue, state, number, None, before_ms=before_ms)
             continue
-        share = memory.estimate_job_memory(link, queue, lists.STATES_BY_NAME[state], counts[queue])
+        share = memory.estimate_job_memory(conn, queue, lists.STATES_BY_NAME[state], counts[queue])
         fraction = min(1.0, number / counts[queue])
         size = round(fraction * share.size)
         error = round(fraction * share.error)
@@ -171,10 +171,10 @@ def _plan_job_deletions(
         )
 
 
-def _plan_event_trims(link: RedisConnection, names: Sequence[Queue]) -> Iterator[PlannedDeletion]:
+def _plan_event_trims(conn: RedisConnection, names: Sequence[Queue]) -> Iterator[PlannedDeletion]:
     keys = [queue.key("events") for queue in names]
-    lengths = map(as_int, execute_pipeline(link, (("XLEN", key) for key in keys)))
-    for queue, length, size in zip(names, lengths, key_sizes(link, keys), strict=True):
+    lengths = map(as_int, execute_pipeline(conn, (("XLEN", key) for key in keys)))
+    for queue, length, size in zip(names, lengths, key_sizes(conn, keys), strict=True):
         excess = length - TRIMMED_STREAM_LENGTH
         if excess > 0 and size >= MIN_EVENTS_TRIM_BYTES:
             yield PlannedDeletion(queue, "events", excess, round(size * excess / length))
@@ -190,22 +190,22 @@ class CleanupResult(Struct):
 
 
 def clean(
-    link: RedisConnection,
+    conn: RedisConnection,
     wanted: CleanPlan,
     export: UndoFile,
     *,
     is_enough: Callable[[], bool] = lambda: False,
-    done: Callable[[CleanupResult], None],
+    on_progress: Callable[[CleanupResult], None],
     until_free: bool = False,
 ) -> CleanupResult:
     """Execute a cleanup plan in small batches, saving jobs before deleting them.
 
     Args:
-        link: The Redis connection.
+        conn: The Redis connection.
         wanted: The plan to execute.
         export: The undo file to save jobs to.
         is_enough: Called before each batch. Return True to stop the cleanup.
-        done: Called after each batch.
+        on_progress: Called after each batch.
         until_free: Stop cleaning each master as soon as it has enough free memory.
 
     Raises:
@@ -217,7 +217,7 @@ def clean(
     def should_stop(master_link: RedisConnection) -> bool:
         return is_enough() or (until_free and memory.get_memory_usage(master_link).is_below_target)
 
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         for part in wanted.parts:
             master_link = masters.get_connection(part.queue)
             with keyspace.using_database(master_link, part.queue.db):
@@ -229,39 +229,39 @@ def clean(
                 for step in _delete(master_link, part, export, partial(should_stop, master_link)):
                     cleaned.jobs += len(step.changed)
                     cleaned.others += [as_text(part.queue.key(job)) for job in step.others]
-                    done(cleaned)
+                    on_progress(cleaned)
     return cleaned
 
 
 def _delete(
-    link: RedisConnection, part: PlannedDeletion, export: UndoFile, should_stop: Callable[[], bool]
+    conn: RedisConnection, part: PlannedDeletion, export: UndoFile, should_stop: Callable[[], bool]
 ) -> Iterator[ChangeBatchResult]:
     """Delete finished jobs, oldest first, and yield the result of each batch."""
     key = part.queue.key(part.kind)
     skipped_count = 0
     # Bull does not record its version, and the undo needs one if the queue is paused by then.
-    snapshots = queues.snapshot_queues(link, [part.queue]) if export.path else []
+    snapshots = queues.snapshot_queues(conn, [part.queue]) if export.path else []
     is_bull = any(snapshot.is_bull for snapshot in snapshots)
     while not should_stop():
         if export.path is None:
             step = changes.clean_oldest(
-                link, part.queue, state=part.kind, before_ms=part.before_ms, skipped=skipped_count
+                conn, part.queue, state=part.kind, before_ms=part.before_ms, skipped=skipped_count
             )
             if not (step.changed or step.others or step.stayed):
                 return
             skipped_count += len(step.others) + step.stayed
             yield step
-            changes.require_success(link, "clean", part.queue, step)
+            changes.require_success(conn, "clean", part.queue, step)
             continue
         limit = ("WITHSCORES", "LIMIT", skipped_count, BATCH_SIZE)
         (reply,) = execute_pipeline(
-            link, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)]
+            conn, [("ZRANGEBYSCORE", key, "-inf", f"({part.before_ms}", *limit)]
         )
         if not (positions := lists.parse_scores(reply)):
             return
         undeleted = set(positions)
         for step in changes.change_jobs(
-            link,
+            conn,
             action="clean",
             queue=part.queue,
             state=part.kind,
@@ -272,5 +272,5 @@ def _delete(
             undeleted.difference_update(step.changed)
             yield step
         # The next page skips the jobs that are still there, such as children that a parent awaits.
-        scores = execute_pipeline(link, (("ZSCORE", key, job) for job in undeleted))
+        scores = execute_pipeline(conn, (("ZSCORE", key, job) for job in undeleted))
         skipped_count += sum(score is not None for score in scores)

@@ -68,43 +68,43 @@ class QueueDetail(Struct, frozen=True):
     """Whether the queue uses BullMQ Pro groups. Grouped jobs are not counted."""
 
 
-def inspect_queue(link: RedisConnection, queue: Queue) -> QueueDetail:
+def inspect_queue(conn: RedisConnection, queue: Queue) -> QueueDetail:
     """Read a queue's counts, recent failures, slowest jobs, workers and schedulers.
 
     Raises:
         UsageError: `usage` if the queue does not exist.
         RefusedError: The user lacks permission to read the queue.
     """
-    snapshot = discovery.require_queue(link, queue)
+    snapshot = discovery.require_queue(conn, queue)
     now_ms = clock.now_ms()
     repeat = queue.key("repeat")
     groups = ("EXISTS", *(queue.key(part) for part in GROUP_KEYS))
     next_runs, scheduler_count, has_groups = execute_pipeline(
-        link, [("ZRANGE", repeat, 0, MAX_ROWS_SHOWN - 1), ("ZCARD", repeat), groups]
+        conn, [("ZRANGE", repeat, 0, MAX_ROWS_SHOWN - 1), ("ZCARD", repeat), groups]
     )
     return QueueDetail(
         snapshot=snapshot,
-        failures=group_failures(failed.read_recent_failures(link, queue, failed.MAX_JOBS, now_ms)),
+        failures=group_failures(failed.read_recent_failures(conn, queue, failed.MAX_JOBS, now_ms)),
         slowest=find_slowest_jobs(
-            _read_finished_jobs(link, queue, "completed", "name", "processedOn")
+            _read_finished_jobs(conn, queue, "completed", "name", "processedOn")
         ),
-        workers=_find_workers(link, queue),
-        schedulers=tuple(_read_schedulers(link, queue, as_byte_strings(next_runs), now_ms)),
+        workers=_find_workers(conn, queue),
+        schedulers=tuple(_read_schedulers(conn, queue, as_byte_strings(next_runs), now_ms)),
         scheduled=as_int(scheduler_count),
         has_groups=as_int(has_groups) > 0,
     )
 
 
 def _read_finished_jobs(
-    link: RedisConnection, queue: Queue, state: str, *fields: str
+    conn: RedisConnection, queue: Queue, state: str, *fields: str
 ) -> Mapping[str, Sequence[Reply]]:
     """Return `fields` and the finish time for a state's newest jobs, keyed by job ID."""
     (reply,) = execute_pipeline(
-        link, [("ZREVRANGE", queue.key(state), 0, MAX_JOBS_READ - 1, "WITHSCORES")]
+        conn, [("ZREVRANGE", queue.key(state), 0, MAX_JOBS_READ - 1, "WITHSCORES")]
     )
     scores = lists.parse_scores(reply)
     replies = execute_pipeline(
-        link, (("HMGET", queue.key(job), *fields, "finishedOn") for job in scores)
+        conn, (("HMGET", queue.key(job), *fields, "finishedOn") for job in scores)
     )
     return {
         as_text(job): (*values[:-1], values[-1] or lists.format_finished_on(score))
@@ -131,29 +131,29 @@ def find_slowest_jobs(jobs: Mapping[str, Sequence[Reply]]) -> tuple[SlowJob, ...
     return tuple(sorted(durations, key=lambda job: -job.seconds)[:MAX_ROWS_SHOWN])
 
 
-def _find_workers(link: RedisConnection, queue: Queue) -> tuple[WorkerConnection, ...] | None:
-    with Masters(link) as masters:
+def _find_workers(conn: RedisConnection, queue: Queue) -> tuple[WorkerConnection, ...] | None:
+    with Masters(conn) as masters:
         workers = search.list_workers(masters)
     if workers is None:
         return None
     return tuple(
-        worker for worker in workers if worker.name in queue.worker_names and worker.db == link.db
+        worker for worker in workers if worker.name in queue.worker_names and worker.db == conn.db
     )
 
 
 def _read_schedulers(
-    link: RedisConnection, queue: Queue, members: Sequence[bytes], now_ms: int
+    conn: RedisConnection, queue: Queue, members: Sequence[bytes], now_ms: int
 ) -> Iterator[SchedulerSummary]:
-    for scheduler, job in schedulers.read_schedulers(link, queue, members):
+    for scheduler, job in schedulers.read_schedulers(conn, queue, members):
         kind = diagnose_scheduler(scheduler, job, now_ms)
         late_ms = now_ms - scheduler.due_ms
         if job and not job.is_finished:
-            status = "dead" if _is_lost(link, queue, job.id) else "overdue" if kind else "scheduled"
+            status = "dead" if _is_lost(conn, queue, job.id) else "overdue" if kind else "scheduled"
         elif kind is ProblemKind.SCHEDULER_DEAD:
             is_adding = (
                 late_ms <= 0
                 and not scheduler.has_template
-                and _has_active_scheduled_job(link, queue)
+                and _has_active_scheduled_job(conn, queue)
             )
             status = "scheduled" if is_adding else "dead"
         else:
@@ -161,25 +161,25 @@ def _read_schedulers(
         yield SchedulerSummary(as_text(scheduler.id), -late_ms / 1000, str(scheduler), status)
 
 
-def _has_active_scheduled_job(link: RedisConnection, queue: Queue) -> bool:
+def _has_active_scheduled_job(conn: RedisConnection, queue: Queue) -> bool:
     """Return whether a scheduled job is active.
 
     Older versions add the next job in a second call, so it may not exist yet.
     """
-    (active,) = execute_pipeline(link, [("LRANGE", queue.key("active"), 0, MAX_JOBS_READ - 1)])
+    (active,) = execute_pipeline(conn, [("LRANGE", queue.key("active"), 0, MAX_JOBS_READ - 1)])
     return any(job.startswith(SCHEDULED_JOB_PREFIX) for job in as_byte_strings(active))
 
 
-def _is_lost(link: RedisConnection, queue: Queue, job: bytes) -> bool:
+def _is_lost(conn: RedisConnection, queue: Queue, job: bytes) -> bool:
     """Return whether an unfinished job has no state, for example after Bull's `empty()`."""
     score_commands = [("ZSCORE", queue.key(part), job) for part in SORTED_SET_STATES]
-    if execute_pipeline(link, score_commands) != [None] * len(score_commands):
+    if execute_pipeline(conn, score_commands) != [None] * len(score_commands):
         return False
     # Check the states in the order in which jobs move, and the lists twice, so that a moving job is
     # not missed.
     list_commands = [("LPOS", queue.key(part), job) for part in LIST_KEY_SUFFIXES.values()]
     *positions, fields = execute_pipeline(
-        link,
+        conn,
         [
             *list_commands,
             *score_commands,

@@ -87,7 +87,7 @@ class JobExporter:
 
     def __init__(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         majors: Mapping[Queue, int],
         index: ExportJobIndex,
         file: ExportFile,
@@ -96,7 +96,7 @@ class JobExporter:
         progress: Callable[[], None],
         checks_json: bool = False,
     ) -> None:
-        self.link = link
+        self.conn = conn
         self.index = index
         self.file = file
         self.tally = tally
@@ -104,14 +104,14 @@ class JobExporter:
         self._progress = progress
         self._checks_json = checks_json
         """Whether to record `JobLine.unreadable`, for a file that a user may edit."""
-        budget.get_budget(link).purpose = "save"
+        budget.get_budget(conn).purpose = "save"
         self._owners = layout.KeyOwnerIndex(majors)
         self._last_positions: dict[Queue, tuple[str, int]] = {}
         """The ID and rank of the last list job processed for each queue."""
 
     def common_fields(self, queue: Queue) -> dict[str, Any]:
         """Return the fields shared by all of a queue's export lines."""
-        db = self.link.db if queue.db is None else queue.db
+        db = self.conn.db if queue.db is None else queue.db
         names = {"prefix": queue.prefix, "queue": queue.name, "db": db}
         return {
             "format": FULL_EXPORT_FORMAT,
@@ -125,7 +125,7 @@ class JobExporter:
         selected_queues = set(queues or self.majors)
         prefix = common_prefix([queue.key("") for queue in selected_queues])
         pattern = re.sub(r"([*?\[\]\\])", r"\\\1", prefix) + "*"
-        for keys in scan_batches(self.link, "MATCH", pattern, at_once=at_once):
+        for keys in scan_batches(self.conn, "MATCH", pattern, at_once=at_once):
             suffixes: dict[Queue, list[bytes]] = defaultdict(list)
             for queue, suffix in filter(None, map(self._owners.locate, keys)):
                 if queue not in selected_queues:
@@ -145,7 +145,7 @@ class JobExporter:
         """Return whether a Bull job's ID is a reserved BullMQ key name, and cannot be restored."""
         if self.majors[queue] != LEGACY_BULL_VERSION or suffix not in BULLMQ_ONLY_SUFFIXES:
             return False
-        return execute_pipeline(self.link, [("HEXISTS", queue.key(suffix), "timestamp")])[0] == 1
+        return execute_pipeline(self.conn, [("HEXISTS", queue.key(suffix), "timestamp")])[0] == 1
 
     def record_jobs(self, queue: Queue, ids: Sequence[bytes]) -> None:
         """Record jobs whose keys exist."""
@@ -154,7 +154,7 @@ class JobExporter:
     def record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
         """Record keys with a colon in their suffix, checking their fields to identify jobs."""
         replies = execute_pipeline(
-            self.link, [("HEXISTS", queue.key(suffix), "timestamp") for suffix in suffixes]
+            self.conn, [("HEXISTS", queue.key(suffix), "timestamp") for suffix in suffixes]
         )
         for suffix, is_job in zip(suffixes, replies, strict=True):
             role = layout.classify(suffix).role
@@ -171,7 +171,7 @@ class JobExporter:
 
     def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
         """Yield the jobs that exist, in the order of `ids`."""
-        read = partial(read_jobs, self.link, queue)
+        read = partial(read_jobs, self.conn, queue)
         unread = self.tally.unread
         if unread is None:
             return read(ids)
@@ -222,16 +222,16 @@ class JobExporter:
 
         def record_page(state: str, page: Sequence[bytes]) -> None:
             nonlocal rank
-            jobs = strip_markers(self.link, queue, page)
+            jobs = strip_markers(self.conn, queue, page)
             ids = [job for job in jobs if job and job not in RESERVED_SUFFIXES]
             record(state, zip(ids, range(rank, rank - len(ids), -1), strict=True))
             rank -= len(ids)
 
         paused = ("EXISTS", queue.key("paused"))  # before BullMQ 6, pausing renames `wait`
         keys = {state: queue.key(part) for state, part in LIST_KEY_SUFFIXES.items()}
-        size = budget.clamp_page_size(self.link, PAGE_SIZE, len(keys) * budget.ENTRY_BYTES)
+        size = budget.clamp_page_size(self.conn, PAGE_SIZE, len(keys) * budget.ENTRY_BYTES)
         before, *replies, after = execute_pipeline(
-            self.link, [paused, *(("LRANGE", key, 0, size - 1) for key in keys.values()), paused]
+            self.conn, [paused, *(("LRANGE", key, 0, size - 1) for key in keys.values()), paused]
         )
         first_pages = [*map(as_byte_strings, replies)]
         if all(len(page) < size for page in first_pages):
@@ -240,11 +240,11 @@ class JobExporter:
             return before == after
         is_complete = True
         for state, key in keys.items():
-            walk = ListScanner(self.link, key)
+            walk = ListScanner(self.conn, key)
             for page in walk:
                 record_page(state, page)
             is_complete &= walk.is_complete
-        return is_complete and [after] == execute_pipeline(self.link, [paused])
+        return is_complete and [after] == execute_pipeline(self.conn, [paused])
 
     def _read(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
         missing = set(ids)
@@ -263,7 +263,7 @@ class JobExporter:
         for other in names:
             reads.append(("EXISTS", other.key("id")))
             reads.append(("EXISTS", *(other.key(job) for job in missing)))
-        replies = self.link.call_all(reads) if reads else ()
+        replies = self.conn.call_all(reads) if reads else ()
         return any(
             has_counter == 0 and as_int(hashes)
             for has_counter, hashes in zip(replies[::2], replies[1::2], strict=True)
@@ -293,12 +293,12 @@ class JobExporter:
                     owners[other].append(job)
         if not owners:
             return set()
-        counts = self.link.call_all(
+        counts = self.conn.call_all(
             [("EXISTS", other.key("id"), other.key("meta")) for other in owners]
         )
         candidates = [*compress(owners, map(as_int, counts))]
         return {
-            job for nested in snapshot_queues(self.link, candidates) for job in owners[nested.queue]
+            job for nested in snapshot_queues(self.conn, candidates) for job in owners[nested.queue]
         }
 
     def _correct_inherited_states(
@@ -317,7 +317,7 @@ class JobExporter:
             ("LPOS", queue.key(LIST_KEY_SUFFIXES[state]), job, "MAXLEN", MAX_SEARCHED_ENTRIES)
             for job, state in places
         ]
-        indexes = execute_pipeline(self.link, searches) if searches else ()
+        indexes = execute_pipeline(self.conn, searches) if searches else ()
         pending = dict(compress(places, (isinstance(index, int) for index in indexes)))
         for job, list_state in jobs:
             if job.id in pending:
@@ -412,7 +412,7 @@ class JobExporter:
                 line.place, line.rank = position.ahead, position.rank
             lines.append(line)
         active = {line.id: line for line in lines if line.state == "active"}
-        for _queue, name, token in read_locks(self.link, {queue: active}):
+        for _queue, name, token in read_locks(self.conn, {queue: active}):
             active[name].lock = token
         self.file.write(lines)
         for state, number in Counter([line.state for line in lines]).items():

@@ -63,7 +63,7 @@ class QueueExportResult(Struct, frozen=True):
 
 
 def export(
-    link: RedisConnection,
+    conn: RedisConnection,
     path: Path,
     names: Sequence[Queue] = (),
     *,
@@ -74,7 +74,7 @@ def export(
     """Export queues to a new file, recording any master, database or job that was skipped.
 
     Args:
-        link: The connection. If its URL specifies a database, others are skipped.
+        conn: The connection. If its URL specifies a database, others are skipped.
         path: The output file, which only appears once the export finishes.
         names: The queues to export. If empty, all queues are exported.
         server: The server name for the header, without credentials.
@@ -87,7 +87,7 @@ def export(
         RefusedError: The user lacks permission to read a queue.
         TargetError: A server stopped responding.
     """
-    with ExportFile(path, ExportSource(server, link.db)) as file, Masters(link) as masters:
+    with ExportFile(path, ExportSource(server, conn.db)) as file, Masters(conn) as masters:
         snapshots, coverage = discovery.find_queues(masters, names)
         majors = {snapshot.queue: get_major_version(snapshot) for snapshot in snapshots}
         stats = write_queues(
@@ -143,7 +143,7 @@ def write_queues(
         ):
             index = export_index.ExportJobIndex(database, group)
             exporter = JobExporter(
-                link=master,
+                conn=master,
                 majors=group,
                 index=index,
                 file=file,
@@ -179,10 +179,10 @@ def write_references(
     probes = [("EXISTS", queue.key(suffix)) for suffix in (b"repeat", *_METRICS_KEYS)]
     settings_reads = [(command_name, queue.key(key)) for command_name, key in _SETTINGS_READS]
     (has_schedulers, *has_metrics), settings = execute_batches(
-        exporter.link, [probes, settings_reads]
+        exporter.conn, [probes, settings_reads]
     )
     if has_schedulers:
-        for members in scan_members(exporter.link, queue.key(b"repeat")):
+        for members in scan_members(exporter.conn, queue.key(b"repeat")):
             exporter.index.add_names(queue, KeyRole.SCHEDULER.value, members)
     has_read_references = False
     writers = {KeyRole.SCHEDULER: _write_schedulers, KeyRole.DEDUPLICATION: _write_deduplication}
@@ -193,17 +193,17 @@ def write_references(
                 has_read_references = True
     _write_metrics(exporter, queue, has_metrics)
     if has_read_references:  # they may point to jobs that are newer than the ID counter
-        settings = execute_pipeline(exporter.link, settings_reads)
+        settings = execute_pipeline(exporter.conn, settings_reads)
     _write_settings(exporter, queue, settings)
 
 
 def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes]) -> None:
     """Write each scheduler along with its next job, which it needs to keep running."""
-    link = exporter.link
+    conn = exporter.conn
     common = exporter.common_fields(queue)
-    finder = NextJobFinder(link, queue)
+    finder = NextJobFinder(conn, queue)
     for attempts_left in reversed(range(MAX_SCHEDULER_READS)):
-        before = read_due_times(link, queue, names)
+        before = read_due_times(conn, queue, names)
         ids = finder.find_ids(before)
         exporter.write_after_children(
             queue, [job for candidates in ids.values() for job in candidates]
@@ -211,8 +211,8 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
         reads = {
             name: ("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + name)) for name in before
         }
-        templates = budget.call_all(link, [*reads.values()])
-        after = read_due_times(link, queue, names)
+        templates = budget.call_all(conn, [*reads.values()])
+        after = read_due_times(conn, queue, names)
         names = []
         lines = []
         for (name, due), template in zip(before.items(), templates, strict=True):
@@ -238,7 +238,7 @@ def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence
     commands = [
         (command_name, queue.key(suffix)) for suffix in suffixes for command_name in ("PTTL", "GET")
     ]
-    replies = iter(execute_pipeline(exporter.link, commands))
+    replies = iter(execute_pipeline(exporter.conn, commands))
     common = exporter.common_fields(queue)
     exporter.file.write(
         [
@@ -258,7 +258,7 @@ def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence
 def _write_metrics(exporter: JobExporter, queue: Queue, existing: Sequence[Reply]) -> None:
     for (suffix, kind), exists in zip(_METRICS_KEYS.items(), existing, strict=True):
         if exists and kind.type:
-            for values in filter(None, read_keys(exporter.link, kind.type, [queue.key(suffix)])):
+            for values in filter(None, read_keys(exporter.conn, kind.type, [queue.key(suffix)])):
                 common = exporter.common_fields(queue)
                 line = KeyLine(kind="key", key=to_text(suffix), values=values, **common)
                 exporter.file.write([line])

@@ -161,7 +161,7 @@ class JobMatch(Struct, frozen=True):
 
 
 def find_jobs(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     search: JobSearch,
     searched: Callable[[int], None],
@@ -170,7 +170,7 @@ def find_jobs(
     """Yield each matching job once.
 
     Args:
-        link: The Redis connection.
+        conn: The Redis connection.
         queue: The queue to search.
         search: The filters to apply.
         searched: Called for each batch with the number of jobs read so far.
@@ -180,20 +180,20 @@ def find_jobs(
         RefusedError: The user lacks permission to read the queue.
         UsageError: The queue does not exist or the condition is invalid.
     """
-    discovery.require_queue(link, queue)
-    yield from _iter_matches(link, queue, search, on_progress=searched, unevaluated=unevaluated)
+    discovery.require_queue(conn, queue)
+    yield from _iter_matches(conn, queue, search, on_progress=searched, unevaluated=unevaluated)
 
 
 def find_jobs_in_queues(
     masters: Masters,
     names: Iterable[Queue],
     search: JobSearch,
-    most: int,
+    limit: int,
     *,
     searched: Callable[[int], None],
     unevaluated: UnevaluatedJobs,
 ) -> list[tuple[Queue, JobMatch]]:
-    """Like `find_jobs`, but search several queues and return up to `most` jobs with all fields.
+    """Like `find_jobs`, but search several queues and return up to `limit` jobs with all fields.
 
     IDs are not unique across queues, so `unevaluated` identifies jobs by key.
     """
@@ -206,24 +206,24 @@ def find_jobs_in_queues(
         searched(total)
 
     for queue in names:
-        if len(matches) >= most:
+        if len(matches) >= limit:
             break
         previous_total, queue_unevaluated = total, UnevaluatedJobs()
-        with keyspace.using_database(link := masters.get_connection(queue), queue.db):
+        with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
             batch = [
                 *islice(
                     _iter_matches(
-                        link,
+                        conn,
                         queue,
                         search,
                         on_progress=report_progress,
                         unevaluated=queue_unevaluated,
                     ),
-                    most - len(matches),
+                    limit - len(matches),
                 )
             ]
             matches += (
-                (queue, match) for match in load_full_jobs(link, queue, batch, queue_unevaluated)
+                (queue, match) for match in load_full_jobs(conn, queue, batch, queue_unevaluated)
             )
         unevaluated.unread += queue_unevaluated.unread
         unevaluated.reasons |= {
@@ -233,7 +233,7 @@ def find_jobs_in_queues(
 
 
 def _iter_matches(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     search: JobSearch,
     on_progress: Callable[[int], None],
@@ -242,10 +242,10 @@ def _iter_matches(
     now_ms = time.time_ns() // 1_000_000
     total = 0
     yielded = set()
-    read = partial(reader.read_fields, link, queue, names=search.fields)
+    read = partial(reader.read_fields, conn, queue, names=search.fields)
     unevaluated = unevaluated or UnevaluatedJobs()
     for state in search.states_to_read:
-        for positions in _iter_candidates(link, queue, state, search.ids):
+        for positions in _iter_candidates(conn, queue, state, search.ids):
             total += len(positions)
             on_progress(total)
             for job in chain.from_iterable(
@@ -271,15 +271,15 @@ def _fill_failure_time(job: RawJob, state: str, position: bytes) -> RawJob:
 
 
 def _iter_candidates(
-    link: RedisConnection, queue: Queue, state: str, ids: Sequence[bytes]
+    conn: RedisConnection, queue: Queue, state: str, ids: Sequence[bytes]
 ) -> Iterable[Mapping[bytes, bytes]]:
     if ids:
-        return [lookup.find_positions(link, queue, state, ids)]
-    return lists.iter_job_positions(link, queue, state, SEARCH_BATCH_SIZE)
+        return [lookup.find_positions(conn, queue, state, ids)]
+    return lists.iter_job_positions(conn, queue, state, SEARCH_BATCH_SIZE)
 
 
 def load_full_jobs(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     found: Sequence[JobMatch],
     unevaluated: UnevaluatedJobs | None = None,
@@ -289,7 +289,7 @@ def load_full_jobs(
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    read = partial(reader.read_fields, link, queue)
+    read = partial(reader.read_fields, conn, queue)
     ids = [match.job.id for match in found]
     batches = (
         reader.read_skipping_oversized(read, ids, unevaluated.skip) if unevaluated else read(ids)
@@ -329,16 +329,16 @@ def build_selection(found: Iterable[JobMatch], search: JobSearch | None = None) 
     return JobSelection(positions, reasons, fingerprints)
 
 
-def is_version_dependent(link: RedisConnection, queue: Queue, selected: JobSelection) -> bool:
+def is_version_dependent(conn: RedisConnection, queue: Queue, selected: JobSelection) -> bool:
     """Return whether retrying or promoting any of these jobs depends on the BullMQ version.
 
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    if discovery.require_queue(link, queue).is_paused:
+    if discovery.require_queue(conn, queue).is_paused:
         return True
     ids = [job for positions in selected.places.values() for job in positions]
-    batches = reader.read_fields(link, queue, ids, (b"priority", b"parentKey"))
+    batches = reader.read_fields(conn, queue, ids, (b"priority", b"parentKey"))
     return any(
         job.fields.get(b"parentKey") or job.fields.get(b"priority", b"0") != b"0"
         for job in chain.from_iterable(batches)
@@ -346,7 +346,7 @@ def is_version_dependent(link: RedisConnection, queue: Queue, selected: JobSelec
 
 
 def filter_changeable(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     action: Action,
     found: Iterable[JobMatch],
@@ -365,13 +365,13 @@ def filter_changeable(
             ]
             if ids:
                 stayed |= changes.preview(
-                    link, action, queue, state=state, ids=ids, is_release_unknown=is_release_unknown
+                    conn, action, queue, state=state, ids=ids, is_release_unknown=is_release_unknown
                 ).reasons
             yield from (match for match in batch if match.job.id not in stayed)
 
 
 def change_selected_jobs(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     action: Action,
     selected: JobSelection,
@@ -384,7 +384,7 @@ def change_selected_jobs(
     Jobs that have changed state since the search are skipped.
 
     Args:
-        link: The Redis connection.
+        conn: The Redis connection.
         queue: The queue containing the jobs.
         action: The action to perform.
         selected: The jobs to change.
@@ -396,7 +396,7 @@ def change_selected_jobs(
         TargetError: The server rejected a batch or the connection was lost.
     """
     steps = changes.JobChanger(
-        link=link,
+        conn=conn,
         action=action,
         queue=queue,
         export=export,

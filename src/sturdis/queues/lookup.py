@@ -23,7 +23,7 @@ MAX_SEARCH_PASSES = 3
 
 
 def find_positions(
-    link: RedisConnection, queue: Queue, state: str, ids: Collection[bytes]
+    conn: RedisConnection, queue: Queue, state: str, ids: Collection[bytes]
 ) -> dict[bytes, bytes]:
     """Return the position (see `RawJob.place`) of each given job found in `state`.
 
@@ -32,12 +32,12 @@ def find_positions(
     """
     kind = lists.STATES_BY_NAME[state]
     if kind.count == "ZCARD":
-        scores = execute_pipeline(link, (("ZSCORE", queue.key(kind.part), job) for job in ids))
+        scores = execute_pipeline(conn, (("ZSCORE", queue.key(kind.part), job) for job in ids))
         pairs = zip(ids, scores, strict=True)
         return {job: score for job, score in pairs if isinstance(score, bytes)}
     requested_ids = set(ids)
     locations = dict[bytes, bytes]()
-    for positions in lists.iter_job_positions(link, queue, state, LIST_PAGE_SIZE) if ids else ():
+    for positions in lists.iter_job_positions(conn, queue, state, LIST_PAGE_SIZE) if ids else ():
         locations |= {job: position for job, position in positions.items() if job in requested_ids}
         if len(locations) == len(requested_ids):
             break
@@ -45,7 +45,7 @@ def find_positions(
 
 
 def find_states(
-    link: RedisConnection, queue: Queue, ids: Collection[bytes]
+    conn: RedisConnection, queue: Queue, ids: Collection[bytes]
 ) -> dict[bytes, tuple[str, bytes]]:
     """Return the state and position of each job that is in a state.
 
@@ -54,15 +54,15 @@ def find_states(
     locations: dict[bytes, tuple[str, bytes]] = {}
     for state in sorted(STATES, key=lambda state: state.count == "LLEN") * MAX_SEARCH_PASSES:
         positions = find_positions(
-            link, queue, state.name, [job for job in ids if job not in locations]
+            conn, queue, state.name, [job for job in ids if job not in locations]
         )
         locations |= {job: (state.name, position) for job, position in positions.items()}
     return locations
 
 
-def find_existing_ids(link: RedisConnection, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
+def find_existing_ids(conn: RedisConnection, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
     """Return the IDs that have a job hash. Raises the same errors as `find_positions`."""
-    batches = reader.read_fields(link, queue, ids, (b"timestamp",))
+    batches = reader.read_fields(conn, queue, ids, (b"timestamp",))
     return {job.id for batch in batches for job in batch if job.is_genuine}
 
 
@@ -108,17 +108,17 @@ class JobDetail(Struct, frozen=True):
         return children
 
 
-def inspect_job(link: RedisConnection, queue: Queue, job: bytes) -> JobDetail:
+def inspect_job(conn: RedisConnection, queue: Queue, job: bytes) -> JobDetail:
     """Return a job with its state, logs and children.
 
     Raises:
         UsageError: `usage` if the queue or job does not exist.
         RefusedError: The user lacks permission to read the job.
     """
-    discovery.require_queue(link, queue)
-    if find_existing_ids(link, queue, [job]):
-        state, position = find_states(link, queue, [job]).get(job, (None, b""))
-        for jobs in reader.read_raw_jobs(link, queue, {job: position}):
+    discovery.require_queue(conn, queue)
+    if find_existing_ids(conn, queue, [job]):
+        state, position = find_states(conn, queue, [job]).get(job, (None, b""))
+        for jobs in reader.read_raw_jobs(conn, queue, {job: position}):
             if jobs:
                 return JobDetail(queue, state, replace(jobs[0], place=position))
     raise UsageError(

@@ -48,13 +48,13 @@ class MemoryUsage(Struct, frozen=True):
         return f"{human_bytes(self.used)} {limit}"
 
 
-def get_memory_usage(link: RedisConnection) -> MemoryUsage:
+def get_memory_usage(conn: RedisConnection) -> MemoryUsage:
     """Return the server's current memory usage.
 
     Raises:
         RefusedError: The user lacks permission to run INFO.
     """
-    fields = info(link, "memory")
+    fields = info(conn, "memory")
     if isinstance(fields, Unavailable):
         raise RefusedError(fields.reason)
     return MemoryUsage(get_effective_memory_usage(fields), get_int_field(fields, "maxmemory"))
@@ -66,9 +66,9 @@ def get_total_usage(masters: Masters) -> MemoryUsage:
     The total has no limit if any master has no limit.
     """
     usages = []
-    for name in tuple(masters.links):
-        with masters.use_master(name) as link:
-            usages.append(get_memory_usage(link))
+    for name in tuple(masters.conns):
+        with masters.use_master(name) as conn:
+            usages.append(get_memory_usage(conn))
     limits = [usage.limit for usage in usages]
     return MemoryUsage(sum(usage.used for usage in usages), sum(limits) if all(limits) else 0)
 
@@ -93,45 +93,45 @@ Z_SCORE_95 = 1.96
 
 
 def measure(
-    link: RedisConnection,
+    conn: RedisConnection,
     databases: Sequence[FoundQueues],
     *,
-    most: int = MAX_STATES_MEASURED,
+    limit: int = MAX_STATES_MEASURED,
     by_prefix: bool = False,
 ) -> tuple[MemoryShare, ...]:
     """Measure memory usage for jobs (by queue and state), events and non-queue keys.
 
     Args:
-        link: The Redis connection.
+        conn: The Redis connection.
         databases: The queues found in each database.
-        most: Maximum number of (queue, state) pairs to measure per database.
+        limit: Maximum number of (queue, state) pairs to measure per database.
         by_prefix: Whether to group non-queue keys by prefix.
     """
     shares: list[MemoryShare] = []
     for database in databases:
-        with keyspace.using_database(link, database.db):
+        with keyspace.using_database(conn, database.db):
             counts = [
                 (snapshot.queue, state, snapshot.counts.get(state.name, 0))
                 for snapshot in database.queues
                 for state in STATES
             ]
-            largest = sorted(counts, key=lambda entry: -entry[2])[:most]
-            shares += [estimate_job_memory(link, *entry) for entry in largest if entry[2]]
-            shares += _measure_events(link, database.queues)
-            shares += _estimate_non_queue_memory(link, database, by_prefix=by_prefix)
+            largest = sorted(counts, key=lambda entry: -entry[2])[:limit]
+            shares += [estimate_job_memory(conn, *entry) for entry in largest if entry[2]]
+            shares += _measure_events(conn, database.queues)
+            shares += _estimate_non_queue_memory(conn, database, by_prefix=by_prefix)
     return tuple(shares)
 
 
 def estimate_job_memory(
-    link: RedisConnection, queue: Queue, state: JobStateInfo, size: int
+    conn: RedisConnection, queue: Queue, state: JobStateInfo, size: int
 ) -> MemoryShare:
     """Estimate the memory usage of a state with `size` jobs by sampling."""
-    ids = _sample_ids(link, queue, state, size)
+    ids = _sample_ids(conn, queue, state, size)
     key = queue.key
-    hashes = key_sizes(link, [key(job) for job in ids], SAMPLE_ALL_FIELDS)
-    others = [key_sizes(link, [key(job + part) for job in ids]) for part in AUXILIARY_KEY_SUFFIXES]
-    (state_key_size,) = key_sizes(link, [key(state.part)])
-    children = execute_pipeline(link, [("HEXISTS", key(job), "parentKey") for job in ids])
+    hashes = key_sizes(conn, [key(job) for job in ids], SAMPLE_ALL_FIELDS)
+    others = [key_sizes(conn, [key(job + part) for job in ids]) for part in AUXILIARY_KEY_SUFFIXES]
+    (state_key_size,) = key_sizes(conn, [key(state.part)])
+    children = execute_pipeline(conn, [("HEXISTS", key(job), "parentKey") for job in ids])
     total, error = _estimate_total(
         [sum(sizes) for sizes in zip(hashes, *others, strict=True)], size
     )
@@ -147,29 +147,29 @@ def estimate_job_memory(
 
 
 def _sample_ids(
-    link: RedisConnection, queue: Queue, state: JobStateInfo, size: int
+    conn: RedisConnection, queue: Queue, state: JobStateInfo, size: int
 ) -> Sequence[str]:
     """Return a random sample of job IDs in a state, or all of them if there are few."""
     key = queue.key(state.part)
-    sample_size = providers.sample_size(link.address, SAMPLE_SIZE)
+    sample_size = providers.sample_size(conn.address, SAMPLE_SIZE)
     if size <= sample_size:
         read = "LRANGE" if state.count == "LLEN" else "ZRANGE"
-        (reply,) = execute_pipeline(link, [(read, key, 0, -1)])
+        (reply,) = execute_pipeline(conn, [(read, key, 0, -1)])
         return decode_strings(reply)
     indexes = random.sample(range(size), sample_size)
     if state.count == "LLEN":
         return decode_strings(
-            tuple(execute_pipeline(link, [("LINDEX", key, index) for index in indexes]))
+            tuple(execute_pipeline(conn, [("LINDEX", key, index) for index in indexes]))
         )
     # Redis 6.0 has no ZRANDMEMBER.
-    members = execute_pipeline(link, [("ZRANGE", key, index, index) for index in indexes])
+    members = execute_pipeline(conn, [("ZRANGE", key, index, index) for index in indexes])
     return [job for member in members for job in decode_strings(member)]
 
 
 def _measure_events(
-    link: RedisConnection, snapshots: Sequence[QueueSnapshot]
+    conn: RedisConnection, snapshots: Sequence[QueueSnapshot]
 ) -> Iterator[MemoryShare]:
-    for snapshot in queues.measure_events(link, snapshots):
+    for snapshot in queues.measure_events(conn, snapshots):
         if snapshot.events:
             what = f"events in {snapshot.queue}"
             yield MemoryShare(
@@ -182,14 +182,14 @@ def _measure_events(
 
 
 def _estimate_non_queue_memory(
-    link: RedisConnection, database: FoundQueues, *, by_prefix: bool
+    conn: RedisConnection, database: FoundQueues, *, by_prefix: bool
 ) -> Iterator[MemoryShare]:
     """Estimate the memory used by keys outside any known queue."""
     names = database.get_non_queue_keys()
     if not names:
         return
     sample = random.sample(names, min(SAMPLE_SIZE, len(names)))
-    sizes = queues.measure_keys(link, sample)
+    sizes = queues.measure_keys(conn, sample)
     total = max(round(database.total * len(names) / len(database.sample)), len(names))
     if not by_prefix:
         yield MemoryShare(

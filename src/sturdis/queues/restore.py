@@ -39,10 +39,10 @@ __all__ = [
 
 
 def restore(
-    link: RedisConnection,
+    conn: RedisConnection,
     path: Path,
     saved: ExportSummary,
-    done: Callable[[int], None],
+    on_progress: Callable[[int], None],
     *,
     again: bool = False,
     release: int = 0,
@@ -57,9 +57,11 @@ def restore(
         SturdisError: Propagated from `resolve_destinations` or `run.restore`.
     """
     options = JobRestoreOptions(again, release, new_ids, source_db, after_restart=after_restart)
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         by_queue = resolve_destinations(masters, saved, options)
-        result = run.restore(path, saved, targets=by_queue, options=options, done=done, batch=batch)
+        result = run.restore(
+            path, saved, targets=by_queue, options=options, on_progress=on_progress, batch=batch
+        )
         if saved.fixes:
             fixes = (
                 fix for fix in _iter_applied_fixes(path, saved) if get_line_queue(fix) in by_queue

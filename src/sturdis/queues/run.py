@@ -94,10 +94,10 @@ def watch_server(
     while True:
         try:
             with (
-                server.link(address) as link,
-                scripts.translate_redis_errors(link, READ_ERROR_MESSAGE),
+                server.link(address) as conn,
+                scripts.translate_redis_errors(conn, READ_ERROR_MESSAGE),
             ):
-                yield from watcher.iter_tables(link)
+                yield from watcher.iter_tables(conn)
         except TargetError as error:
             if not (watcher.has_shown and failover.can_fail_over(server)):
                 raise
@@ -116,9 +116,9 @@ class _Watcher:
     before: QueueStatsSnapshot | None = None
     has_shown: bool = False
 
-    def iter_tables(self, link: RedisConnection) -> Iterator[QueueTable]:
+    def iter_tables(self, conn: RedisConnection) -> Iterator[QueueTable]:
         """Discover queues, then yield tables until the next reconnect and rescan is due."""
-        with Masters(link) as masters:
+        with Masters(conn) as masters:
             started_at = time.monotonic()
             names = queue_reader.find_queue_names(
                 masters, self.search_seconds, progress=self.progress
@@ -132,7 +132,7 @@ class _Watcher:
                 snapshot = self.before = queue_reader.read_queues(masters, names)
                 if previous is not None:
                     self.has_shown = True
-                    yield _build_table(snapshot, previous, str(link.address))
+                    yield _build_table(snapshot, previous, str(conn.address))
                 min_sleep = (
                     SLEEP_TO_WORK_RATIO * (time.process_time() - cpu_start) if previous else 0.0
                 )

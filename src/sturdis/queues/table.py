@@ -153,11 +153,11 @@ def _count_workers(snapshot: QueueStatsSnapshot, queue: Queue) -> int | None:
     return named_count or (None if snapshot.workers.get(("", db)) else 0)
 
 
-def abbreviate_names(names: Sequence[str], most: int) -> list[str]:
-    """Shorten names to `most` characters, unless that would make two of them equal."""
-    head = (most - 1) // 2
-    tail = most - 1 - head
-    short = [name if len(name) <= most else f"{name[:head]}…{name[-tail:]}" for name in names]
+def abbreviate_names(names: Sequence[str], limit: int) -> list[str]:
+    """Shorten names to `limit` characters, unless that would make two of them equal."""
+    head = (limit - 1) // 2
+    tail = limit - 1 - head
+    short = [name if len(name) <= limit else f"{name[:head]}…{name[-tail:]}" for name in names]
     return short if len(set(short)) == len(set(names)) else [*names]
 
 

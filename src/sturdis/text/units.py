@@ -100,9 +100,9 @@ _SUFFIX_CORRECTIONS = {
 equivalents."""
 
 
-def truncate(text: str, most: int = 60) -> str:
-    """Return `text`, shortened to at most `most` characters."""
-    return text if len(text) <= most else f"{text[: most - 1]}…"
+def truncate(text: str, max_length: int = 60) -> str:
+    """Return `text`, shortened to at most `max_length` characters."""
+    return text if len(text) <= max_length else f"{text[: max_length - 1]}…"
 
 
 def make_printable(text: str) -> str:
@@ -111,12 +111,12 @@ def make_printable(text: str) -> str:
     return neutralize_commands(truncate(plain))
 
 
-def join_with_semicolons(texts: Iterable[str], most: int) -> str:
-    """Join the first `most` texts with semicolons, and add "and N more" for the rest."""
+def join_with_semicolons(texts: Iterable[str], limit: int) -> str:
+    """Join the first `limit` texts with semicolons, and add "and N more" for the rest."""
     items = tuple(texts)
-    omitted_count = len(items) - most
+    omitted_count = len(items) - limit
     return "; ".join(
-        (*items[:most], *((f"and {omitted_count} more",) if omitted_count > 0 else ()))
+        (*items[:limit], *((f"and {omitted_count} more",) if omitted_count > 0 else ()))
     )
 
 
@@ -138,10 +138,10 @@ def capitalize(text: str) -> str:
     return text[:1].upper() + text[1:] if re.match(r"[a-z]+(?:[ ,:]|$)", text) else text
 
 
-def format_list(names: Sequence[str], most: int) -> str:
-    """Join the first `most` names with commas, and add "and N more" for the rest."""
-    suffix = f" and {len(names) - most:,} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + suffix
+def format_list(names: Sequence[str], limit: int) -> str:
+    """Join the first `limit` names with commas, and add "and N more" for the rest."""
+    suffix = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + suffix
 
 
 _CONTROL_CHARACTERS = re.compile(

@@ -20,14 +20,14 @@ from tests.support.queue_exports import (
 from tests.support.servers import LOOPBACK
 
 started = empty_server.started
-link = empty_server.link
+conn = empty_server.conn
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
 
 JOBS = [*range(1, 9)]
 
 
-def restore_from_afar(link, file, before_pipeline=lambda commands: commands, batch=2):
+def restore_from_afar(conn, file, before_pipeline=lambda commands: commands, batch=2):
     """Restore through a slow proxy. `before_pipeline` returns the batches to send."""
     pipelines = []
 
@@ -39,7 +39,7 @@ def restore_from_afar(link, file, before_pipeline=lambda commands: commands, bat
             return super().call_all(commands)
 
     with (
-        LatencyProxy(link.address.port, delay_ms=13) as proxy,
+        LatencyProxy(conn.address.port, delay_ms=13) as proxy,
         ObservedLink(Address(LOOPBACK, proxy.port)) as distant,
     ):
         result = restore.restore(
@@ -49,35 +49,35 @@ def restore_from_afar(link, file, before_pipeline=lambda commands: commands, bat
     return result
 
 
-def test_restores_a_paused_queue_exactly(link, tmp_path):
-    add(link, *range(1, 200), data=b"\xff")
-    add(link, "done", listed=False, finishedOn=5)
-    link.call("ZADD", "bull:mails:completed", 5, "done")
-    link.call("HSET", "bull:mails:meta", "paused", 1)
-    link.call("SET", "bull:mails:id", 199)
-    expected = dump_exported_keys(link)
-    export(link, tmp_path / "jobs")
-    link.call("FLUSHALL")
-    result = restore_from_afar(link, tmp_path / "jobs", batch=60)
-    assert dump_exported_keys(link) == expected
+def test_restores_a_paused_queue_exactly(conn, tmp_path):
+    add(conn, *range(1, 200), data=b"\xff")
+    add(conn, "done", listed=False, finishedOn=5)
+    conn.call("ZADD", "bull:mails:completed", 5, "done")
+    conn.call("HSET", "bull:mails:meta", "paused", 1)
+    conn.call("SET", "bull:mails:id", 199)
+    expected = dump_exported_keys(conn)
+    export(conn, tmp_path / "jobs")
+    conn.call("FLUSHALL")
+    result = restore_from_afar(conn, tmp_path / "jobs", batch=60)
+    assert dump_exported_keys(conn) == expected
     assert result.by_state == {"waiting": 199, "completed": 1}
     assert result.paused == [QUEUE]
 
 
-def test_restored_jobs_are_merged_with_newer_jobs(link, tmp_path):
-    add(link, 100)
-    assert restore_from_afar(link, save(tmp_path / "jobs", JOBS)).back == len(JOBS)
-    assert get_waiting_ids(link) == [*JOBS, 100]
+def test_restored_jobs_are_merged_with_newer_jobs(conn, tmp_path):
+    add(conn, 100)
+    assert restore_from_afar(conn, save(tmp_path / "jobs", JOBS)).back == len(JOBS)
+    assert get_waiting_ids(conn) == [*JOBS, 100]
 
 
-def test_later_batches_do_not_run_after_rejected_batch(link, tmp_path):
+def test_later_batches_do_not_run_after_rejected_batch(conn, tmp_path):
     file = save(tmp_path / "jobs", JOBS)
     refusal = ("EVAL", "return redis.error_reply('OOM refused by the test')", 0)
     with pytest.raises(TargetError):
-        restore_from_afar(link, file, lambda commands: [commands[0], refusal, *commands[2:]])
-    assert get_waiting_ids(link) == [1, 2]
-    restore_file(link, file)
-    assert get_waiting_ids(link) == JOBS
+        restore_from_afar(conn, file, lambda commands: [commands[0], refusal, *commands[2:]])
+    assert get_waiting_ids(conn) == [1, 2]
+    restore_file(conn, file)
+    assert get_waiting_ids(conn) == JOBS
 
 
 @pytest.mark.parametrize(
@@ -88,11 +88,11 @@ def test_later_batches_do_not_run_after_rejected_batch(link, tmp_path):
     ],
     ids=["script not cached", "id taken meanwhile"],
 )
-def test_resends_batches_that_did_not_run(link, tmp_path, change, expected):
+def test_resends_batches_that_did_not_run(conn, tmp_path, change, expected):
     def change_server(commands):
-        link.call(*change)
+        conn.call(*change)
         return commands
 
-    result = restore_from_afar(link, save(tmp_path / "jobs", JOBS), change_server)
+    result = restore_from_afar(conn, save(tmp_path / "jobs", JOBS), change_server)
     assert result.back == len(expected)
-    assert get_waiting_ids(link) == expected
+    assert get_waiting_ids(conn) == expected

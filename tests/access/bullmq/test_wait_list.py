@@ -15,13 +15,13 @@ UNKNOWN_VERSION = 0
 def test_paused_queue_of_an_unknown_version_uses_the_list_that_all_versions_resume(tmp_path):
     with (
         start_server(tmp_path / "data") as server,
-        RedisConnection(Address(LOOPBACK, server.port)) as link,
+        RedisConnection(Address(LOOPBACK, server.port)) as conn,
     ):
-        destination = DestinationQueue(link, Queue("bull", "mails"), UNKNOWN_VERSION, again=False)
+        destination = DestinationQueue(conn, Queue("bull", "mails"), UNKNOWN_VERSION, again=False)
         assert destination.get_wait_list_key() == "bull:mails:wait"
 
-        link.call("HSET", "bull:mails:meta", "paused", 1)
+        conn.call("HSET", "bull:mails:meta", "paused", 1)
         assert destination.get_wait_list_key() == "bull:mails:paused"
 
-        link.call("RPUSH", "bull:mails:wait", 1)  # only BullMQ 6 does this while paused
+        conn.call("RPUSH", "bull:mails:wait", 1)  # only BullMQ 6 does this while paused
         assert destination.get_wait_list_key() == "bull:mails:wait"

@@ -45,7 +45,7 @@ def test_rejected_password_is_explained_by_the_pods_configuration(
 ):
     deployment = objects.build_cluster_deployment(spec)
     error = access_denied_error(
-        place=deployment,
+        deployment=deployment,
         pod=make_pod(started_by),
         spec=spec,
         why="WRONGPASS",

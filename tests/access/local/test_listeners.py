@@ -27,7 +27,7 @@ def listener(request, capsys):
     else:
         login = Address(LOOPBACK, 0, password="secret")
         source = RestoreSource(
-            store=None, owner="", login=login, tell=print, keep=None, stop=threading.Event()
+            store=None, owner="", login=login, notify=print, keep=None, stop=threading.Event()
         )
         server = _Listener(0, source)
     server.login_seconds = 3600

@@ -227,8 +227,8 @@ def test_next_search_sees_added_and_removed_queues(tmp_path):
 @pytest.mark.tier("embedded")
 def test_scrapes_do_not_scan_keys(tmp_path):
     with start_server(tmp_path / "data") as server, source(server, search_seconds=600) as reader:
-        with RedisConnection(Address(LOOPBACK, server.port)) as link:
-            link.call_all([("SET", f"key:{number}", "x") for number in range(20_000)])
+        with RedisConnection(Address(LOOPBACK, server.port)) as conn:
+            conn.call_all([("SET", f"key:{number}", "x") for number in range(20_000)])
         server.call(*SETTINGS)
         server.call("LPUSH", "bull:mails:wait", "1")
         wait_until(lambda: scrape_source(reader).states(**MAILS) != {}, "the queue")
@@ -251,9 +251,9 @@ class SlowSearch(TcpProxy):
 @pytest.mark.tier("embedded")
 def test_queues_are_shown_while_the_first_search_is_under_way(tmp_path):
     with start_server(tmp_path / "data") as server, SlowSearch(server.port) as proxy:
-        with RedisConnection(Address(LOOPBACK, server.port)) as link:
-            link.call_all([("SET", f"key:{n}", "x") for n in range(100_000)])  # 100 steps
-            link.call_all([("HSET", f"bull:{n}:meta", *SETTINGS[2:]) for n in range(1_000)])
+        with RedisConnection(Address(LOOPBACK, server.port)) as conn:
+            conn.call_all([("SET", f"key:{n}", "x") for n in range(100_000)])  # 100 steps
+            conn.call_all([("HSET", f"bull:{n}:meta", *SETTINGS[2:]) for n in range(1_000)])
         with closing(MetricsSource(Address(LOOPBACK, proxy.port))) as reader:
             wait_until(lambda: "bullmq_queue_paused" in scrape_source(reader).kinds, "a queue")
             steps = server.info("commandstats")["cmdstat_scan"]

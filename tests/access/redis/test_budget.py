@@ -131,7 +131,7 @@ def test_paged_read_returns_complete_key(row, tmp_path):
                 assert [*events.read(conn, QUEUE)] == all_events
                 assert [
                     *events.read_range(
-                        link=conn, queue=QUEUE, verb="XREVRANGE", first="+", last="-"
+                        conn=conn, queue=QUEUE, verb="XREVRANGE", first="+", last="-"
                     )
                 ] == all_events[::-1]
                 follower.follow(QUEUE, all_events[0].id)

@@ -14,12 +14,12 @@ def test_reconnects_to_a_redirected_node_after_losing_the_connection(tmp_path):
     with (
         start_server(tmp_path / "entry") as entry,
         start_server(tmp_path / "owner") as owner,
-        ClusterLink(Address(LOOPBACK, entry.port)) as link,
+        ClusterLink(Address(LOOPBACK, entry.port)) as conn,
     ):
         entry.call("SET", "reply", f"MOVED 1 {LOOPBACK}:{owner.port}")
         script = "local moved = redis.call('GET', 'reply') return moved and {err = moved} or 1"
-        assert link.call("EVAL", script, 0) == 1
+        assert conn.call("EVAL", script, 0) == 1
         owner.call("CLIENT", "KILL", "TYPE", "normal")
         with pytest.raises(TargetError, match="lost the connection"):
-            link.call("EVAL", script, 0)
-        assert link.call("EVAL", script, 0) == 1
+            conn.call("EVAL", script, 0)
+        assert conn.call("EVAL", script, 0) == 1

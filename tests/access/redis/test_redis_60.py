@@ -51,9 +51,9 @@ def connect(server, **login):
     return RedisConnection(Address(LOOPBACK, server.port, **login))
 
 
-def queues_json(link, *args):
+def queues_json(conn, *args):
     """Run `sturdis queues`, which must succeed, and return its JSON output."""
-    result = queues(link, *args, "--json")
+    result = queues(conn, *args, "--json")
     assert result.returncode == 0, result.stdout + result.stderr
     return json.loads(result.stdout)
 
@@ -74,10 +74,10 @@ def renamed(tmp_path_factory):
 
 
 @pytest.fixture(params=["redis_60", "renamed"])
-def link(request):
-    with connect(request.getfixturevalue(request.param)) as link:
-        link.call("FLUSHALL")
-        yield link
+def conn(request):
+    with connect(request.getfixturevalue(request.param)) as conn:
+        conn.call("FLUSHALL")
+        yield conn
 
 
 def command_names(server):
@@ -127,8 +127,8 @@ def changed_by_bullmq(request, tmp_path_factory):
         command = [tiers.program("node"), SUPPORT / "changes.mjs", str(server.port), request.param]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stderr
-        with connect(server) as link:
-            yield link
+        with connect(server) as conn:
+            yield conn
 
 
 FAILED = ("failed-1", "failed-2", "failed-3")
@@ -152,15 +152,15 @@ CHANGES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_queue_changes_match_bullmq_behavior(changed_by_bullmq, change):
-    link = changed_by_bullmq
+    conn = changed_by_bullmq
     (task, *arguments) = CHANGES[change]
     ours = Queue("bull", f"{change}-ours")
     theirs = Queue("bull", f"{change}-theirs")
-    assert dump_queue(link, ours) != dump_queue(link, theirs)
+    assert dump_queue(conn, ours) != dump_queue(conn, theirs)
 
-    queues_json(link, task, ours.name, *arguments)
+    queues_json(conn, task, ours.name, *arguments)
 
-    assert dump_queue(link, ours) == dump_queue(link, theirs)
+    assert dump_queue(conn, ours) == dump_queue(conn, theirs)
 
 
 @pytest.mark.slow
@@ -192,55 +192,55 @@ def test_backup_restores_the_jobs_of_bullmq_after_a_flush(backup):
 
 
 @pytest.mark.parametrize(("task", "part"), [("retry", "failed"), ("promote", "delayed")])
-def test_job_that_has_left_the_state_is_not_changed(link, task, part):
-    add(link, 1, 2, 3, listed=False)
-    link.call("ZADD", QUEUE.key(part), 10, 1, 30, 3)
-    link.call("ZADD", QUEUE.key("completed"), 20, 2)
+def test_job_that_has_left_the_state_is_not_changed(conn, task, part):
+    add(conn, 1, 2, 3, listed=False)
+    conn.call("ZADD", QUEUE.key(part), 10, 1, 30, 3)
+    conn.call("ZADD", QUEUE.key("completed"), 20, 2)
     places = dict.fromkeys((b"1", b"2", b"3"), b"")
 
     (step,) = changes.change_jobs(
-        link, action=task, queue=QUEUE, state=part, places=places, export=UndoFile(None), release=6
+        conn, action=task, queue=QUEUE, state=part, places=places, export=UndoFile(None), release=6
     )
 
     assert step.changed == (b"1", b"3")
     assert step.absent == (b"2",)
-    assert decode_strings(link.call("LRANGE", WAIT, 0, -1)) == ("3", "1")
-    assert decode_strings(link.call("ZRANGE", QUEUE.key("completed"), 0, -1)) == ("2",)
-    assert link.call("EXISTS", QUEUE.key(part)) == 0
+    assert decode_strings(conn.call("LRANGE", WAIT, 0, -1)) == ("3", "1")
+    assert decode_strings(conn.call("ZRANGE", QUEUE.key("completed"), 0, -1)) == ("2",)
+    assert conn.call("EXISTS", QUEUE.key(part)) == 0
 
 
 @pytest.mark.parametrize(("paused", "waiting"), [(1, 2), (1000, 1001), (2001, 2500), (3, 2)])
-def test_resume_puts_paused_jobs_ahead_of_waiting_ones(link, paused, waiting):
-    link.call("HSET", QUEUE.key("meta"), "version", "bullmq:5.81.0", "paused", 1)
-    link.call("LPUSH", QUEUE.key("paused"), *range(paused))
-    link.call("LPUSH", WAIT, *range(paused, paused + waiting))
+def test_resume_puts_paused_jobs_ahead_of_waiting_ones(conn, paused, waiting):
+    conn.call("HSET", QUEUE.key("meta"), "version", "bullmq:5.81.0", "paused", 1)
+    conn.call("LPUSH", QUEUE.key("paused"), *range(paused))
+    conn.call("LPUSH", WAIT, *range(paused, paused + waiting))
 
-    assert pausing.resume(link, QUEUE, 5)
+    assert pausing.resume(conn, QUEUE, 5)
 
-    next_job_first = reversed(link.call("LRANGE", WAIT, 0, -1))
+    next_job_first = reversed(conn.call("LRANGE", WAIT, 0, -1))
     assert [int(job) for job in next_job_first] == [*range(paused + waiting)]
-    assert link.call("EXISTS", QUEUE.key("paused")) == 0
+    assert conn.call("EXISTS", QUEUE.key("paused")) == 0
 
 
-def test_hides_pause_reason_after_resume(link):
-    add(link, 1)
-    link.call("XADD", QUEUE.key("events"), "*", "event", "resumed")  # before the pause
-    pausing.pause(link, QUEUE, 6, PauseRecord("me", "the printer is broken", "2026-01-01 10:00"))
-    assert "the printer is broken" in json.dumps(queues_json(link, "list"))
+def test_hides_pause_reason_after_resume(conn):
+    add(conn, 1)
+    conn.call("XADD", QUEUE.key("events"), "*", "event", "resumed")  # before the pause
+    pausing.pause(conn, QUEUE, 6, PauseRecord("me", "the printer is broken", "2026-01-01 10:00"))
+    assert "the printer is broken" in json.dumps(queues_json(conn, "list"))
 
     for event in ("resumed", "paused"):  # as the application's own calls write them
-        link.call("XADD", QUEUE.key("events"), "*", "event", event)
+        conn.call("XADD", QUEUE.key("events"), "*", "event", event)
 
-    assert "the printer is broken" not in json.dumps(queues_json(link, "list"))
+    assert "the printer is broken" not in json.dumps(queues_json(conn, "list"))
 
 
-def test_list_counts_recently_finished_jobs(link):
-    add(link, 1, 2, 3, listed=False)
+def test_list_counts_recently_finished_jobs(conn):
+    add(conn, 1, 2, 3, listed=False)
     now_ms = clock.now_ms()
-    link.call("ZADD", QUEUE.key("failed"), now_ms, 1, now_ms, 2)
-    link.call("ZADD", QUEUE.key("completed"), now_ms, 3)
+    conn.call("ZADD", QUEUE.key("failed"), now_ms, 1, now_ms, 2)
+    conn.call("ZADD", QUEUE.key("completed"), now_ms, 3)
 
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         figures = queue_reader.read_queues(masters, queue_reader.find_queue_names(masters)).figures[
             QUEUE
         ]
@@ -252,20 +252,20 @@ def test_list_counts_recently_finished_jobs(link):
 def test_queue_that_the_user_may_not_read_is_reported(redis_60):
     redis_60.call("FLUSHALL")
     redis_60.call("ACL", "SETUSER", "mailer", "reset", "on", "nopass", "+@all", "~bull:mails:*")
-    with connect(redis_60) as link:
-        add(link, 1, queue="orders")
+    with connect(redis_60) as conn:
+        add(conn, 1, queue="orders")
     orders = Queue("bull", "orders")
 
-    with connect(redis_60, username="mailer") as link:
-        assert [*read_all_queue_stats(link, [orders], clock.now_ms())] == [orders]
+    with connect(redis_60, username="mailer") as conn:
+        assert [*read_all_queue_stats(conn, [orders], clock.now_ms())] == [orders]
 
 
-def test_memory_samples_a_large_sorted_set(link):
+def test_memory_samples_a_large_sorted_set(conn):
     jobs = range(1, 3 * memory.SAMPLE_SIZE)
-    add(link, *jobs, listed=False, data="x" * 1000)
-    link.call("ZADD", QUEUE.key("completed"), *(word for job in jobs for word in (job, job)))
+    add(conn, *jobs, listed=False, data="x" * 1000)
+    conn.call("ZADD", QUEUE.key("completed"), *(word for job in jobs for word in (job, job)))
 
-    shares = queues_json(link, "memory")["shares"]
+    shares = queues_json(conn, "memory")["shares"]
 
     (completed,) = (share for share in shares if share["kind"] == "completed")
     assert completed["count"] == len(jobs)
@@ -273,54 +273,54 @@ def test_memory_samples_a_large_sorted_set(link):
 
 
 @pytest.mark.parametrize("fields", [3, 10 * fallbacks.MAX_HKEYS_FIELDS])
-def test_key_size_is_estimated_without_memory_usage(link, fields):
-    link.call_all([("HSET", "hash", f"field-{number}", "x" * 1000) for number in range(fields)])
+def test_key_size_is_estimated_without_memory_usage(conn, fields):
+    conn.call_all([("HSET", "hash", f"field-{number}", "x" * 1000) for number in range(fields)])
 
-    size, missing = fallbacks.estimate_key_sizes(link, ["hash", "missing"])
+    size, missing = fallbacks.estimate_key_sizes(conn, ["hash", "missing"])
 
     assert 1000 * fields < size < 1100 * fields
     assert missing == 0
 
 
-def add_leaked_keys(link, job, child):
+def add_leaked_keys(conn, job, child):
     """Add the log and the children's results of a job that was removed."""
-    link.call("XADD", QUEUE.key("events"), "*", "event", "removed", "jobId", job)
-    link.call("RPUSH", QUEUE.key(f"{job}:logs"), "a line")
-    link.call("HSET", QUEUE.key(f"{job}:processed"), child, "{}")
+    conn.call("XADD", QUEUE.key("events"), "*", "event", "removed", "jobId", job)
+    conn.call("RPUSH", QUEUE.key(f"{job}:logs"), "a line")
+    conn.call("HSET", QUEUE.key(f"{job}:processed"), child, "{}")
 
 
-def test_repair_keeps_a_hash_of_another_application(link):
-    add(link, 1)
-    add_leaked_keys(link, "ours", "bull:orders:7")
-    add_leaked_keys(link, "theirs", "total")
+def test_repair_keeps_a_hash_of_another_application(conn):
+    add(conn, 1)
+    add_leaked_keys(conn, "ours", "bull:orders:7")
+    add_leaked_keys(conn, "theirs", "total")
 
-    queues(link, "repair", "--no-export", "--yes")
+    queues(conn, "repair", "--no-export", "--yes")
 
-    assert decode_strings(link.call("KEYS", "*:processed")) == (QUEUE.key("theirs:processed"),)
+    assert decode_strings(conn.call("KEYS", "*:processed")) == (QUEUE.key("theirs:processed"),)
 
 
 def test_repair_that_lacks_a_permission_deletes_nothing(redis_60):
     """Redis 6 cannot check permissions, so the script tries each command on a spare key."""
     redis_60.call("FLUSHALL")
     redis_60.call("ACL", "SETUSER", "limited", "reset", "on", "nopass", "~*", "+@all", "-zrem")
-    with connect(redis_60) as link:
-        link.call("HSET", QUEUE.key("meta"), "version", "bullmq:6.3.0")
-        link.call("ZADD", QUEUE.key("delayed"), 1, "gone")
-        add_leaked_keys(link, "gone", "bull:orders:7")
-        before = dump_exported_keys(link)
+    with connect(redis_60) as conn:
+        conn.call("HSET", QUEUE.key("meta"), "version", "bullmq:6.3.0")
+        conn.call("ZADD", QUEUE.key("delayed"), 1, "gone")
+        add_leaked_keys(conn, "gone", "bull:orders:7")
+        before = dump_exported_keys(conn)
 
         url = f"redis://limited:any@{LOOPBACK}:{redis_60.port}"
         result = sturdis("queues", "repair", "--target", url, "--no-export", "--yes")
 
         assert "+zrem" in result.stderr, result.stdout + result.stderr
-        assert dump_exported_keys(link) == before
+        assert dump_exported_keys(conn) == before
 
 
-def test_state_key_of_another_type_does_not_make_jobs_look_duplicated(link):
-    add(link, 1, 2)
-    link.call("SET", QUEUE.key("delayed"), "a string")
+def test_state_key_of_another_type_does_not_make_jobs_look_duplicated(conn):
+    add(conn, 1, 2)
+    conn.call("SET", QUEUE.key("delayed"), "a string")
 
-    problems = json.loads(queues(link, "check", "--json").stdout)["problems"]
+    problems = json.loads(queues(conn, "check", "--json").stdout)["problems"]
 
     kinds = {problem["kind"] for problem in problems}
     assert "key.type" in kinds

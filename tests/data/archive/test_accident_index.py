@@ -67,7 +67,11 @@ def wait_until_indexed(backup_env):
 def search(store, *queues):
     chains = segments.load_chains(store)
     matches, _damaged = points.search_deletions(
-        store, whole=chains, wanted=BeforeBulkDeletion(), queues=queues, tell=lambda _step: None
+        store,
+        whole=chains,
+        wanted=BeforeBulkDeletion(),
+        queues=queues,
+        on_progress=lambda _step: None,
     )
     return [event for _chain, event in matches]
 

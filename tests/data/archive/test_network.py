@@ -31,43 +31,43 @@ def bucket(tmp_path_factory):
 
 
 @pytest.fixture
-def link(bucket):
+def conn(bucket):
     with FaultyProxy(bucket.port) as proxy:
         os.environ.update(bucket.environ(AWS_ENDPOINT_URL=f"http://{LOOPBACK}:{proxy.port}"))
         yield proxy
 
 
 @pytest.fixture
-def store(link, tmp_path):
+def store(conn, tmp_path):
     return S3Store(buckets.BUCKET, tmp_path.name, silence=SILENCE)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
-def test_slow_download_continues_past_timeout_and_resumes(fault, link, store):
+def test_slow_download_continues_past_timeout_and_resumes(fault, conn, store):
     store.create("large", LARGE)
-    link.fault, link.after, link.times = fault, len(LARGE) // 3, 2
+    conn.fault, conn.after, conn.times = fault, len(LARGE) // 3, 2
     assert b"".join(store.read("large")) == LARGE
-    assert link.hits == (0 if fault == "slow" else 2)
-    assert link.answered < 1.3 * len(LARGE), "nothing large came twice"
+    assert conn.hits == (0 if fault == "slow" else 2)
+    assert conn.answered < 1.3 * len(LARGE), "nothing large came twice"
 
 
 @pytest.mark.slow
-def test_download_that_makes_progress_survives_any_number_of_drops(link, store):
+def test_download_that_makes_progress_survives_any_number_of_drops(conn, store):
     store.create("large", LARGE)
-    link.fault = "dropping"
-    link.after = 200_000
-    link.times = 1000
+    conn.fault = "dropping"
+    conn.after = 200_000
+    conn.times = 1000
     assert b"".join(store.read("large")) == LARGE
-    assert link.hits > 10
+    assert conn.hits > 10
 
 
-def test_download_does_not_mix_two_versions_of_an_object(link, store):
+def test_download_does_not_mix_two_versions_of_an_object(conn, store):
     store.create("large", LARGE)
-    link.fault, link.after = "silent", len(LARGE) // 3
+    conn.fault, conn.after = "silent", len(LARGE) // 3
     chunks = store.read("large")
     next(chunks)
-    with FaultyProxy(link.target) as other:
+    with FaultyProxy(conn.target) as other:
         os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{other.port}"
         open_store(str(store)).upload("large", [LARGE[::-1]])
     with pytest.raises(ArchiveError, match="cannot access the backup"):
@@ -75,11 +75,11 @@ def test_download_does_not_mix_two_versions_of_an_object(link, store):
 
 
 @pytest.mark.parametrize("fault", ["dropping", "silent"])
-def test_each_request_survives_a_broken_connection(fault, link, store):
+def test_each_request_survives_a_broken_connection(fault, conn, store):
     def call_with_fault(request, *arguments):
-        link.fault, link.times = fault, link.hits + 1
+        conn.fault, conn.times = fault, conn.hits + 1
         result = request(*arguments)
-        assert link.hits == link.times
+        assert conn.hits == conn.times
         return result
 
     call_with_fault(store.create, "one", b"first")
@@ -94,27 +94,27 @@ def test_each_request_survives_a_broken_connection(fault, link, store):
 @pytest.mark.parametrize(
     ("fault", "size"), [*((fault, len(LARGE)) for fault in FAULTS), ("dropping", PART_SIZE + 1)]
 )
-def test_upload_is_complete_despite_network_faults(fault, size, link, store):
+def test_upload_is_complete_despite_network_faults(fault, size, conn, store):
     content = (LARGE * 3)[:size]
-    link.fault = fault
-    link.after = 1_000_000
+    conn.fault = fault
+    conn.after = 1_000_000
     store.upload("large", [content[:100], content[100:]])
-    link.fault = ""
+    conn.fault = ""
     assert b"".join(store.read("large")) == content
 
 
-def test_slow_upload_gets_more_time(link, tmp_path):
-    link.fault = "slow"
-    link.rate = 100_000
+def test_slow_upload_gets_more_time(conn, tmp_path):
+    conn.fault = "slow"
+    conn.rate = 100_000
     impatient = S3Store(buckets.BUCKET, tmp_path.name, silence=0.5)
     impatient.upload("slow", [LARGE[:200_000]])
-    link.fault = ""
+    conn.fault = ""
     assert b"".join(open_store(str(impatient)).read("slow")) == LARGE[:200_000]
 
 
-def test_unresponsive_storage_times_out(link, tmp_path):
-    link.fault = "silent"
-    link.times = 1000
+def test_unresponsive_storage_times_out(conn, tmp_path):
+    conn.fault = "silent"
+    conn.times = 1000
     with pytest.raises(ArchiveError) as exc_info:
         S3Store(buckets.BUCKET, tmp_path.name, silence=0.1).objects()
     assert "the request timed out" in exc_info.value.why
@@ -122,20 +122,20 @@ def test_unresponsive_storage_times_out(link, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_backup_test_and_restore_survive_dropped_connections(link, store, tmp_path):
-    link.fault = "dropping"
-    link.after = 1_000_000
+def test_backup_test_and_restore_survive_dropped_connections(conn, store, tmp_path):
+    conn.fault = "dropping"
+    conn.after = 1_000_000
     with start_server(tmp_path / "live", *SETTINGS) as server:
         server.call("SET", "large", LARGE)
         with archiving(server, store) as archiver:
             archiver.next(InSync)
             server.call("SET", "later", 1)
             wait_until_stored(server)
-            link.times = 1000
+            conn.times = 1000
             target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
             assert run_restore_test(target, str(store), None).differences == ()
             expected = digest(server)
     assert not any(report.damage for report in run.verify(str(store), lambda *_: None))
     with restored(store, "latest", tmp_path / "back") as restored_server:
         assert digest(restored_server) == expected
-    assert link.hits >= 7
+    assert conn.hits >= 7

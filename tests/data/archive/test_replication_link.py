@@ -53,22 +53,22 @@ def test_one_read_returns_many_tls_records(tmp_path):
     files = authority.certificate("server", LOOPBACK)
     with start_tls_server(tmp_path, authority, files, "--repl-diskless-sync", "no") as server:
         address = Address(LOOPBACK, server.port, tls=Tls(ca=authority.ca))
-        with ReplicationConnection(address, Event()) as link, RedisConnection(address) as conn:
-            link.send_psync("?", -1)
-            assert b"".join(link.read_snapshot())
+        with ReplicationConnection(address, Event()) as conn, RedisConnection(address) as conn:
+            conn.send_psync("?", -1)
+            assert b"".join(conn.read_snapshot())
             wait_until(lambda: b"state=online" in conn.call("INFO"), "the link is online")
             for number in range(100):
                 conn.call("SET", "key", number)
-            assert link.receive(10).count(b"key") >= 10
+            assert conn.receive(10).count(b"key") >= 10
 
 
 @pytest.mark.tier("embedded")
 def test_max_loss_counts_writes_in_server_buffer(tmp_path):
     with (
         start_server(tmp_path / "live", *SETTINGS) as server,
-        ReplicationConnection(Address(LOOPBACK, server.port), Event()) as link,
+        ReplicationConnection(Address(LOOPBACK, server.port), Event()) as conn,
     ):
-        guard = LinkGuard(link, lambda: {"master_repl_offset": "100"}, tracks_lag=True)
+        guard = LinkGuard(conn, lambda: {"master_repl_offset": "100"}, tracks_lag=True)
         with guard.running():
             wait_until(lambda: guard.get_unread_since(99) < math.inf, "the offset is sampled")
             assert guard.get_unread_since(100) == math.inf

@@ -43,7 +43,7 @@ def archives(draw):
 
 
 def get_chain_end(chain):
-    last = chain.segments[-1].place
+    last = chain.segments[-1].position
     return StreamPosition(last.number + 1, last.offset + 10, last.time_ms + STEP)
 
 

@@ -114,7 +114,7 @@ class Site:
         point = self.random.choice([Latest(), AtTime(clock.now_ms())])
         try:
             with temporary_restore(RestoreRequest(str(self.store), point), print) as (_, scratch):
-                return set(scratch.link.call("EVAL", JOBS, 0)) == self.ledger
+                return set(scratch.conn.call("EVAL", JOBS, 0)) == self.ledger
         except ArchiveError:
             return False
 

@@ -27,7 +27,7 @@ def test_old_server_stays_read_only_once_the_switch_is_recorded(tmp_path):
 
         with pytest.raises(ClusterError):
             run.migrate(
-                url(old), url(new), agree=lambda _plan: True, clients_of=clients, copies=True
+                url(old), url(new), confirm=lambda _plan: True, clients_of=clients, copies=True
             )
 
         assert old.info("replication")["role"] == "slave"
@@ -65,11 +65,11 @@ def killed_after_copy(tmp_path):
 
 
 def migrate_by_copy(old, new, goal=MigrationGoal.MOVE):
-    return run.migrate(url(old), url(new), goal, agree=lambda _plan: True, copies=True)
+    return run.migrate(url(old), url(new), goal, confirm=lambda _plan: True, copies=True)
 
 
 def test_switch_is_resumed_if_a_managed_server_is_unchanged(killed_after_copy):
-    assert migrate_by_copy(*killed_after_copy).done
+    assert migrate_by_copy(*killed_after_copy).is_applied
 
 
 def test_resumed_switch_reports_jobs_added_to_a_managed_server_since_the_copy(killed_after_copy):
@@ -87,4 +87,4 @@ def test_switch_is_not_resumed_if_a_managed_server_has_processed_jobs(killed_aft
     with pytest.raises(MigrateError, match="does not have the same jobs"):
         migrate_by_copy(old, new)
 
-    assert migrate_by_copy(old, new, MigrationGoal.ABORT).done
+    assert migrate_by_copy(old, new, MigrationGoal.ABORT).is_applied

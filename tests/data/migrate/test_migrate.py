@@ -258,7 +258,9 @@ def test_lock_expiring_during_the_copy_is_not_a_client_write(tmp_path):
             if isinstance(locks, tuple) and locks:
                 ended.append(new.call("DEL", as_text(locks[0])))  # as the server does in time
 
-        run.migrate(url(old), url(new), agree=lambda _plan: True, tell=end_a_lock, copies=True)
+        run.migrate(
+            url(old), url(new), confirm=lambda _plan: True, on_progress=end_a_lock, copies=True
+        )
         assert ended
 
 

@@ -142,7 +142,7 @@ def test_ignores_leftover_keys_of_a_trial_job(tmp_path):
     assert left == trial_job.TEST_JOB_KEYS
     with two_servers(tmp_path) as (old, new):
         new.call("MSET", left[0], 1, left[-1], 1)
-        assert run.migrate(url(old), url(new), agree=bool, copies=True, seconds=30).done
+        assert run.migrate(url(old), url(new), confirm=bool, copies=True, seconds=30).is_applied
         assert new.call("KEYS", "*") == (MARKER_KEY.encode(),)
 
 
@@ -240,7 +240,9 @@ def test_detects_writes_to_the_target_during_the_copy(tmp_path):
                 new.call("LPUSH", "theirs", 1)
 
         with pytest.raises(MigrateError) as exc_info:
-            run.migrate(url(old), url(new), agree=lambda _plan: True, tell=interfere, copies=True)
+            run.migrate(
+                url(old), url(new), confirm=lambda _plan: True, on_progress=interfere, copies=True
+            )
         assert exc_info.value.code == "migrate.clients"
         assert new.call("LLEN", "theirs") == 1
         assert old.call("SET", "later", 1) == b"OK"
@@ -263,7 +265,9 @@ def test_ctrl_c_during_the_copy_reopens_the_source(tmp_path):
                 sending.join()
 
         with pytest.raises(KeyboardInterrupt):
-            run.migrate(url(old), url(new), agree=lambda _plan: True, tell=interrupt, copies=True)
+            run.migrate(
+                url(old), url(new), confirm=lambda _plan: True, on_progress=interrupt, copies=True
+            )
         assert old.call("SET", "later", 1) == b"OK"
 
 

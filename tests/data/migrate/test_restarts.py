@@ -94,7 +94,7 @@ def test_dry_run_does_not_promote_an_old_server_that_lost_its_marker(tmp_path):
         old.call("SET", "stale", 1)
         old.call("REPLICAOF", *UNREACHABLE_MASTER)
         new.call("SET", MARKER_KEY, marker)
-        run.migrate(url(old), url(new), agree=lambda _plan: False)
+        run.migrate(url(old), url(new), confirm=lambda _plan: False)
         assert old.info("replication")["role"] == "slave"
 
 
@@ -135,7 +135,9 @@ def test_advice_after_an_unexpected_promotion_empties_the_new_server(tmp_path):
                 new.call("REPLICAOF", "NO", "ONE")
 
         with pytest.raises(MigrateError, match="stopped replicating") as raised:
-            run.migrate(url(old), url(new), agree=lambda _plan: True, tell=promote_during_sync)
+            run.migrate(
+                url(old), url(new), confirm=lambda _plan: True, on_progress=promote_during_sync
+            )
 
         for command in re.findall(r"REPLICAOF NO ONE|FLUSHALL", raised.value.do):
             assert as_text(new.call(*command.split())) == "OK"
@@ -193,7 +195,7 @@ def test_read_only_role_is_saved_even_if_the_run_stops_after_the_switch(tmp_path
         clients = FailingSwitch(60, print)
         with pytest.raises(InterruptedError):
             run.migrate(
-                url(old), url(new), agree=lambda _plan: True, clients_of=clients, copies=True
+                url(old), url(new), confirm=lambda _plan: True, clients_of=clients, copies=True
             )
 
     assert READ_ONLY_LINE in config.read_text()

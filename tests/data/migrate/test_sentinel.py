@@ -70,8 +70,8 @@ def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_pat
         load(group.with_password(service.address), log, "python", rate=50.0) as jobs,
     ):
         wait_for_events(log, JobProcessed, 50)
-        moved = run.migrate(url(old), sentinel, agree=bool, clients_of=service, grace=3)
-        assert moved.done is True
+        moved = run.migrate(url(old), sentinel, confirm=bool, clients_of=service, grace=3)
+        assert moved.is_applied is True
         assert moved.plan.survey.uses_copy is False
         for replica in list_replicas(group):
             assert json.loads(group.call("GET", "sturdis:migrate", at=replica))["turn"] == 1

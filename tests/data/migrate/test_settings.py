@@ -81,9 +81,11 @@ def test_refuses_to_forward_to_a_server_without_a_password(tmp_path):
         old.call("CONFIG", "SET", "requirepass", "secret")
         source, target = (url(side).replace("//", "//default:secret@") for side in (old, new))
         with pytest.raises(MigrateError) as refusal:
-            migrate_and_forward(source, target, agree=lambda _plan: False, done=results.append)
+            migrate_and_forward(
+                source, target, confirm=lambda _plan: False, on_switch=results.append
+            )
         assert "has no password" in refusal.value.why
 
         new.call("CONFIG", "SET", "requirepass", "secret")
-        migrate_and_forward(source, target, agree=lambda _plan: False, done=results.append)
+        migrate_and_forward(source, target, confirm=lambda _plan: False, on_switch=results.append)
         assert len(results) == 1

@@ -77,11 +77,11 @@ def test_slow_sync_finishes_and_survives_a_restart(link_type, source, target, pr
     with (
         start_server(tmp_path / "old", *NO_SYNC_DELAY, *source, server=program) as old,
         start_server(tmp_path / "new", *durable, *target, server=program) as new,
-        link_type(old.port) as link,
+        link_type(old.port) as conn,
     ):
         old.call_all(("SET", key, values.randbytes(VALUE_BYTES)) for key in range(KEYS))
         started_at = time.monotonic()
-        move(link.port, new.port)
+        move(conn.port, new.port)
         elapsed = time.monotonic() - started_at
     with start_server(tmp_path / "new", *durable, server=program) as new:
         assert new.call("EXISTS", *range(KEYS)) == KEYS

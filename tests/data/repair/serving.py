@@ -129,16 +129,16 @@ class LoadedServer:
 
     def __init__(self, socket: str) -> None:
         self.socket = socket
-        self.link = _client(socket)
+        self.conn = _client(socket)
 
     def held(self, view: ComparisonScope = JOBS) -> ServerContents:
         """Read all jobs."""
         if not view.has_queues:
-            return _parse_elements(self.link.eval(READ_ALL_SCRIPT, 0))
+            return _parse_elements(self.conn.eval(READ_ALL_SCRIPT, 0))
         per_database = []
         for db in view.databases:
-            with _client(self.socket, db) as link:
-                reply: Any = link.eval(READ_JOBS_SCRIPT, 0, *QUEUES)
+            with _client(self.socket, db) as conn:
+                reply: Any = conn.eval(READ_JOBS_SCRIPT, 0, *QUEUES)
             per_database.append(_parse_contents(reply, db))
         jobs = {key: job for contents in per_database for key, job in contents.jobs.items()}
         return ServerContents(
@@ -154,7 +154,7 @@ class LoadedServer:
     def _strays(self) -> int:
         with _client(self.socket, db=1) as cache:
             ours: Any = cache.keys("bull:*")
-        pages: Any = self.link.keys("page:*")
+        pages: Any = self.conn.keys("page:*")
         return len(ours) + len(pages)
 
 
@@ -222,7 +222,7 @@ def serve_directory(
                     else LoadFailure(status, _read_last_line(Path(home) / "log"))
                 )
             finally:
-                instance.link.close()
+                instance.conn.close()
                 process.kill()
 
 
@@ -232,7 +232,7 @@ def _read_last_line(log: Path) -> str:
 
 def _is_loaded(instance: LoadedServer) -> bool:
     with contextlib.suppress(redis.ConnectionError):  # also BusyLoadingError
-        return bool(instance.link.ping())
+        return bool(instance.conn.ping())
     return False
 
 

@@ -222,29 +222,29 @@ def _run_phase(shape: Shape, socket: str, seed: int, number: int) -> None:
 
 def _capture_rewrite(instance: LoadedServer, data: Path) -> Mapping[str, bytes]:
     """Rewrite the file, and return the files as they were meanwhile."""
-    instance.link.config_set("rdb-key-save-delay", 1_000)  # about a second in all
-    instance.link.bgrewriteaof()
+    instance.conn.config_set("rdb-key-save-delay", 1_000)  # about a second in all
+    instance.conn.bgrewriteaof()
     during = _read_files(instance, data)
-    instance.link.config_set("rdb-key-save-delay", 0)
+    instance.conn.config_set("rdb-key-save-delay", 0)
     wait_until(lambda: not _is_rewriting(instance), "the rewrite's end")
     return during
 
 
 def _break_rewrite(instance: LoadedServer) -> None:
     """Begin to rewrite the file, and kill the child that does it, as the kernel may."""
-    instance.link.config_set("rdb-key-save-delay", 10_000_000)
-    instance.link.bgrewriteaof()
-    server = int(instance.link.info("server")["process_id"])
+    instance.conn.config_set("rdb-key-save-delay", 10_000_000)
+    instance.conn.bgrewriteaof()
+    server = int(instance.conn.info("server")["process_id"])
     (child,) = child_pids(server)
     os.kill(child, signal.SIGKILL)
     wait_until(lambda: not _is_rewriting(instance), "the rewrite's end")
-    instance.link.config_set("rdb-key-save-delay", 0)
+    instance.conn.config_set("rdb-key-save-delay", 0)
 
 
 def _is_rewriting(instance: LoadedServer) -> bool:
-    info = instance.link.info("persistence")
+    info = instance.conn.info("persistence")
     return bool(info["aof_rewrite_in_progress"] or info["aof_rewrite_scheduled"])
 
 
 def _get_pending_bytes(instance: LoadedServer) -> int:
-    return int(instance.link.info("persistence")["aof_buffer_length"])
+    return int(instance.conn.info("persistence")["aof_buffer_length"])

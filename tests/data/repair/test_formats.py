@@ -143,7 +143,7 @@ def test_base_of_format_4_is_not_damaged(tmp_path):
 @embedded
 def test_reports_empty_base_file_as_lost(tmp_path):
     repaired = damaged.repair(write_folder(tmp_path / "data", b""), EMBEDDED)
-    assert repaired.done is True
+    assert repaired.is_applied is True
     assert repaired.plan.base == BaseState.LOST
     assert repaired.plan.keys_after == {0: 1}
 
@@ -277,7 +277,7 @@ def test_marker_of_a_newer_sturdis_is_rejected_and_stays(place, tmp_path):
 
 
 def undo_repair(data):
-    return undo.undo(data, agree=lambda _plan: True).done
+    return undo.undo(data, confirm=lambda _plan: True).is_applied
 
 
 @embedded

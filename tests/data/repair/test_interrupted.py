@@ -46,7 +46,7 @@ def test_killed_repair_is_atomic_and_resumable(tmp_path):
         assert repair_in_child(data, number).returncode == -9, number
         require_one_of(data, hurt, reference)
         ended = damaged.repair(data, EMBEDDED)
-        seen.add((ended.done, ended.finished))
+        seen.add((ended.is_applied, ended.finished))
         assert damaged.read_files(reference).keys() == damaged.read_files(data).keys(), number
         require_one_of(data, reference, reference)
         assert old in [damaged.read_files(path) for path in list_copies(data)], number

@@ -40,7 +40,7 @@ def test_pop_after_gap_uses_job_id_from_its_transaction():
     assert command(b"LREM", BASE + b":wait", b"-1", b"2") in after
     assert command(b"LPUSH", BASE + b":active", b"2") in after
     assert mended.explicit == 1
-    assert mended.told[JobIdentity(0, BASE, b"2")].state == b"completed"
+    assert mended.observed_states[JobIdentity(0, BASE, b"2")].state == b"completed"
     assert scan([after]).tail_size == 0
 
 
@@ -113,7 +113,7 @@ def test_invalid_select_keeps_the_database(odd):
     text = HEAD + flip_bit(LOST, 5) + REST + command(b"SELECT", odd) + fetch(3) + complete(3)
     mended = mend(text)
     assert command(b"SELECT", odd) in join_output(mended, text)
-    assert mended.told[JobIdentity(0, BASE, b"3")].state == b"completed"
+    assert mended.observed_states[JobIdentity(0, BASE, b"3")].state == b"completed"
 
 
 def test_commands_after_a_lost_file_are_treated_as_after_a_gap():
@@ -151,7 +151,7 @@ def test_output_has_only_complete_original_transactions(data):
 @pytest.mark.parametrize("db", [3, 100])
 def test_database_is_kept_after_a_gap(db):
     text = command(b"SELECT", b"%d" % db) + add(2) + flip_bit(LOST, 5) + REST
-    assert JobIdentity(db, BASE, b"2") in mend(text).told
+    assert JobIdentity(db, BASE, b"2") in mend(text).observed_states
 
 
 @pytest.mark.parametrize("cache_db", [0, 3])
@@ -161,4 +161,4 @@ def test_infers_database_from_the_base_if_the_only_select_is_lost(cache_db):
         units.KNOWN_COMMANDS,
         base_keys=[(cache_db, b"cache:1"), (3, BASE + b":2")],
     )
-    assert mended.told[JobIdentity(3, BASE, b"2")].state == b"completed"
+    assert mended.observed_states[JobIdentity(3, BASE, b"2")].state == b"completed"

@@ -37,31 +37,31 @@ FLUSHDB
 
 
 @pytest.fixture(scope="module")
-def link() -> Iterator[RedisConnection]:
+def conn() -> Iterator[RedisConnection]:
     with (
         tempfile.TemporaryDirectory() as folder,
         start_server(Path(folder)) as server,
-        RedisConnection(Address(LOOPBACK, server.port)) as link,
+        RedisConnection(Address(LOOPBACK, server.port)) as conn,
     ):
-        yield link
+        yield conn
 
 
 @pytest.mark.slow
 @settings(max_examples=400)
 @given(written=st.lists(st.sampled_from(COMMANDS), max_size=12))
-def test_real_server_state_is_not_reported_as_damaged(link, written):
-    link.call("FLUSHALL")
+def test_real_server_state_is_not_reported_as_damaged(conn, written):
+    conn.call("FLUSHALL")
     accepted = [
         args
         for line in written
-        if not isinstance(link.call_all([args := tuple(line.encode().split())])[0], ErrorReply)
+        if not isinstance(conn.call_all([args := tuple(line.encode().split())])[0], ErrorReply)
     ]
     text = SELECT + b"".join(command(*args) for args in accepted)
     files = ExpectedState()
     files.read(text, [Span(0, len(text))])
 
     def existing(_db: int, keys) -> frozenset[bytes]:
-        replies = link.call_all([("EXISTS", key) for key in keys])
+        replies = conn.call_all([("EXISTS", key) for key in keys])
         return frozenset(key for key, there in zip(keys, replies, strict=True) if there)
 
     assert list(files.find_mismatched_keys(existing, ())) == []

@@ -38,7 +38,7 @@ def test_keeps_units_after_damage_with_consistent_job_states(server, tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", server)
     before = damaged.read_files(data)
     result = damaged.repair(data, server)
-    assert result.done
+    assert result.is_applied
     assert result.plan.before == {"bull:mails": {"wait": 6}}
     assert result.plan.after == {"bull:mails": {"active": 1, "completed": 2, "wait": 4}}
     assert damaged.read_files(list_copies(data)[0]) == before
@@ -248,7 +248,7 @@ def test_changes_nothing_without_confirmation(server, tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", server)
     before = damaged.read_files(tmp_path)
     assert sturdis("repair", str(data)).returncode == 2
-    assert run.repair(data, agree=lambda _plan: False, server=server).done is False
+    assert run.repair(data, agree=lambda _plan: False, server=server).is_applied is False
     assert damaged.read_files(tmp_path) == before
 
 
@@ -257,7 +257,7 @@ def test_job_states_reveal_cleanly_duplicated_units(server, tmp_path):
     once = fetch(1) + complete(1)
     data = damaged.make_data_dir(tmp_path / "data", server, HEAD + once + once)
     result = damaged.repair(data, server)
-    assert result.done is True
+    assert result.is_applied is True
     assert result.plan.duplicates == 2
     assert result.plan.after["bull:mails"] == {"completed": 1, "wait": 5}
 

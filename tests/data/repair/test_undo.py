@@ -31,7 +31,7 @@ def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
     if not has_manifest:
         (data / MANIFEST).unlink()
     before = read_server_files(data)
-    assert damaged.repair(data, EMBEDDED).done
+    assert damaged.repair(data, EMBEDDED).is_applied
     repaired = read_server_files(data)
     result = undo(data)
     assert result.returncode == 0, result
@@ -43,7 +43,7 @@ def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
     assert rerun.returncode == 0
     assert rerun.stdout.split(":")[0] == "Nothing to undo"
     assert read_server_files(data) == before
-    assert damaged.repair(data, EMBEDDED).done, "it can be repaired again"
+    assert damaged.repair(data, EMBEDDED).is_applied, "it can be repaired again"
 
 
 @pytest.mark.slow
@@ -102,7 +102,7 @@ def test_restores_a_manifest_that_is_not_utf8(size, tmp_path):
     with (data / MANIFEST).open("r+b") as manifest:
         manifest.write(b"\xff" * size)
     before = read_server_files(data)
-    assert damaged.repair(data, EMBEDDED).done
+    assert damaged.repair(data, EMBEDDED).is_applied
     assert undo(data).returncode == 0
     assert read_server_files(data) == before
 

@@ -94,7 +94,7 @@ def test_reports_a_job_in_two_states_that_it_cannot_correct(tmp_path):
 def test_command_of_a_module_is_kept_by_a_server_that_has_it(tmp_path):
     data = write_module_folder(tmp_path / "data", EMBEDDED)
     knowing = write_server_wrapper(tmp_path / "server", "--rename-command GETSET JSON.SET")
-    assert damaged.repair(data, str(knowing)).done
+    assert damaged.repair(data, str(knowing)).is_applied
     assert OF_A_MODULE in b"".join(damaged.read_files(data).values())
     with start_server(data, "--appendonly", "yes", server=str(knowing)) as life:
         assert life.call("GET", "doc") == b"{}"
@@ -113,13 +113,13 @@ def test_queries_server_for_supported_commands(server):
 def test_directory_that_changes_between_plan_and_repair_is_not_modified(tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
 
-    def agree(_plan: object) -> bool:
+    def confirm(_plan: object) -> bool:
         with (data / INCREMENT).open("ab") as file:
             file.write(b"*1")
         return True
 
     with pytest.raises(DataError) as exc_info:
-        run.repair(data, agree=agree, server=EMBEDDED)
+        run.repair(data, agree=confirm, server=EMBEDDED)
     assert exc_info.value.code == "data.changed"
     require_only(data)
 
@@ -136,7 +136,7 @@ def test_directory_that_changes_while_it_is_copied_is_not_modified(tmp_path):
             seen.append((data / INCREMENT).read_bytes())
 
     with pytest.raises(DataError) as exc_info:
-        run.repair(data, agree=lambda _plan: True, server=EMBEDDED, tell=tell)
+        run.repair(data, agree=lambda _plan: True, server=EMBEDDED, on_progress=tell)
     assert exc_info.value.code == "data.changed"
     require_only(data)
     assert (data / INCREMENT).read_bytes() == seen[0]
@@ -151,7 +151,7 @@ def test_drops_corrected_command_that_the_server_rejects(tmp_path):
     ends = [command(b"SET", name, b"1") for name in (b"first", b"last")]
     data = damaged.make_data_dir(tmp_path / "data", EMBEDDED, SELECT + ends[0] + cut + ends[1])
     repaired = damaged.repair(data, EMBEDDED)
-    assert repaired.done
+    assert repaired.is_applied
     assert repaired.plan.refused == ()
     with start_server(data, "--appendonly", "yes", server=EMBEDDED) as life:
         assert life.call("EXISTS", "first", "user", "last") == 2

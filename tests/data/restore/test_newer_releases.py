@@ -265,4 +265,4 @@ def test_server_on_path_without_a_module_still_restores_queues(tmp_path):
     restoring = run.RestoreSession(RestoreRequest(str(store), Latest()), lambda _step: None)
     with run.temporary_server_at(restoring) as (fetched, scratch):
         assert fetched.left_out == ("user (JSON document)",)
-        assert scratch.link.call("LLEN", "bull:mails:wait") == 1
+        assert scratch.conn.call("LLEN", "bull:mails:wait") == 1

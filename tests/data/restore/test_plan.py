@@ -28,7 +28,7 @@ def make_chain(name: str, begin: int, count: int, *without: int, snapshots: tupl
 
 
 def get_chain_end(one: Chain) -> StreamPosition:
-    last = one.segments[-1].place
+    last = one.segments[-1].position
     return StreamPosition(last.number + 1, last.offset + 10, last.time_ms + 100)
 
 

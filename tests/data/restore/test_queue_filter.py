@@ -68,7 +68,7 @@ def load_keys(store, fetcher=None):
     session = run.RestoreSession(run.RestoreRequest(str(store), Latest()), lambda _step: None)
     with run.temporary_server_at(session, fetcher=fetcher) as (_fetched, server):
         run.require_loaded(server)
-        conn = server.link
+        conn = server.conn
         keys = {}
         for db in DATABASES:
             conn.call("SELECT", db)

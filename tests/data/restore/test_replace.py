@@ -51,7 +51,7 @@ def run_archiver(server, store):
 def run_replace(server, store, to, **options):
     request = RestoreRequest(str(store), plan.parse_moment(str(to)))
     target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
-    return replace_data(request, target, options.pop("agree", lambda _plan: True), **options)
+    return replace_data(request, target, options.pop("confirm", lambda _plan: True), **options)
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
         conn.call_all([("FUNCTION", "FLUSH"), ("FUNCTION", "LOAD", LIBRARY % ("new", "new"))])
         conn.call_all([("FLUSHALL",), ("SET", "b", 2), ("SELECT", 14), ("SET", "c", 2)])
         late = digest(server)
-        assert run_replace(server, store, point, agree=lambda _plan: False).replaced_keys == 2
+        assert run_replace(server, store, point, confirm=lambda _plan: False).replaced_keys == 2
         assert digest(server) == late
         result = run_replace(server, store, point)
         assert digest(server) == early
@@ -136,7 +136,7 @@ def test_interrupt_while_staging_changes_nothing(store, tmp_path):
         conn.call("SET", "a", 2)
         before = digest(server)
         with pytest.raises(KeyboardInterrupt):
-            run_replace(server, store, point, tell=interrupt)
+            run_replace(server, store, point, on_progress=interrupt)
         assert digest(server) == before
 
 

@@ -323,7 +323,7 @@ def test_aborted_restore_leaves_nothing(store, tmp_path):
         def interrupt(step: CopyProgress) -> None:
             if step.doing == "copying keys" and sending.ident is None:
                 sending.start()  # it comes while replies are read
-            elif step.doing == "copying keys" and step.done > 20_000:
+            elif step.doing == "copying keys" and step.completed > 20_000:
                 sending.join()
 
         with pytest.raises(KeyboardInterrupt):

@@ -49,7 +49,7 @@ CASES = {
 @pytest.mark.parametrize(("text", "values", "held", "refusal"), CASES.values(), ids=CASES)
 def test_changing_the_password_must_be_explicit(text, values, held, refusal, tmp_path):
     (tmp_path / "sturdis.yaml").write_text(f"environments: {{}}\n{text}")
-    run.render(tmp_path, spec_file=tmp_path / "sturdis.yaml", agree=lambda _plan: None, helm=True)
+    run.render(tmp_path, spec_file=tmp_path / "sturdis.yaml", confirm=lambda _plan: None, helm=True)
     with serve_objects(held, tmp_path) as kubeconfig:
         result = helm(
             "template", "any", tmp_path / "charts/redis", "--set", values,

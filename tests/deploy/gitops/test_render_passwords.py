@@ -23,7 +23,7 @@ both_forms = pytest.mark.parametrize("helm", [False, True], ids=["tree", "chart"
 def render(folder, config, *, helm):
     file = folder / "sturdis.yaml"
     file.write_text(json.dumps({"profile": "plain", "gitops": {"application": False}} | config))
-    return run.render(folder / "out", spec_file=file, agree=lambda _plan: None, helm=helm)
+    return run.render(folder / "out", spec_file=file, confirm=lambda _plan: None, helm=helm)
 
 
 def read_files(folder):

@@ -35,7 +35,7 @@ MORE = Spec(storage=Storage(size="20Gi"), memory=Memory(limit="2Gi"))
 
 def grow(world: SimulatedCluster, wanted: Spec = DESIRED_SPEC) -> run.GrowResult:
     """Run to the end; the model's storage grows in a few looks."""
-    return run.grow_deployment(wanted, world, agree=lambda _growth: True)
+    return run.grow_deployment(wanted, world, confirm=lambda _growth: True)
 
 
 def test_grows_claim_waits_and_recreates_the_statefulset():
@@ -208,7 +208,7 @@ def test_keeps_changes_made_to_the_statefulset_after_planning():
         if plan.get_capacity_bytes(world.claim) < 20 * GI:
             get_server_container()["image"] = "redis:99.0"
 
-    run.grow_deployment(DESIRED_SPEC, world, agree=lambda _growth: True, done=change_image)
+    run.grow_deployment(DESIRED_SPEC, world, confirm=lambda _growth: True, on_step=change_image)
     assert get_server_container()["image"] == "redis:99.0"
 
 
@@ -221,4 +221,4 @@ def test_reports_a_pod_that_was_replaced_during_the_resize(deployed):
         world.facts.pod["metadata"]["uid"] = "another-pod"
         return True
 
-    assert run.grow_deployment(DESIRED_SPEC, world, agree=replace_pod).ran_on is False
+    assert run.grow_deployment(DESIRED_SPEC, world, confirm=replace_pod).ran_on is False

@@ -158,9 +158,9 @@ def test_failover_of_busy_master_suggests_config_key(tmp_path):
         deployed.call("CONFIG", "SET", "busy-reply-threshold", 100)  # BUSY counts as silence
         with (
             pytest.raises(TargetError),
-            RedisConnection(deployed.master, reply_seconds=None) as link,
+            RedisConnection(deployed.master, reply_seconds=None) as conn,
         ):
-            link.call("EVAL", LONG_SCRIPT, 1, "runs", 300)
+            conn.call("EVAL", LONG_SCRIPT, 1, "runs", 300)
         assert deployed.up.next_event("busy")["seconds"] == 1
         deployed.wait_for_promotion()
         assert deployed.call("EXISTS", "runs") == "0"
@@ -176,9 +176,9 @@ def test_busy_master_stays_and_frozen_master_is_replaced_sooner(tmp_path):
     ) as deployed:
         assert "socketTimeout: 605000," in sturdis("connect").stdout
         first = deployed.master
-        with RedisConnection(first, reply_seconds=None) as link:
-            assert link.call("EVAL", LONG_SCRIPT, 1, "runs", "3.5") == 1
-            assert link.call("WAIT", 2, 0) == 2
+        with RedisConnection(first, reply_seconds=None) as conn:
+            assert conn.call("EVAL", LONG_SCRIPT, 1, "runs", "3.5") == 1
+            assert conn.call("WAIT", 2, 0) == 2
         deployed.signal(signal.SIGSTOP)
         deployed.wait_for_promotion()
         deployed.up.next_event("serving")
@@ -194,16 +194,16 @@ def test_master_stays_during_a_write_pause_and_is_replaced_if_it_freezes(tmp_pat
         tmp_path / "data", "--server", "embedded", more_spec=format_script_limit(0)
     ) as deployed:
         run_id = deployed.info("server")["run_id"]
-        with RedisConnection(deployed.master, reply_seconds=None) as link:
-            link.call("CLIENT", "PAUSE", 6000, "WRITE")  # three times the sentinels' timeout
-            assert link.call("SET", "held", "1") == b"OK"
-            assert link.call("WAIT", 2, 0) == 2
+        with RedisConnection(deployed.master, reply_seconds=None) as conn:
+            conn.call("CLIENT", "PAUSE", 6000, "WRITE")  # three times the sentinels' timeout
+            assert conn.call("SET", "held", "1") == b"OK"
+            assert conn.call("WAIT", 2, 0) == 2
             assert deployed.info("server")["run_id"] == run_id
-            link.call("CLIENT", "PAUSE", 600_000, "WRITE")
+            conn.call("CLIENT", "PAUSE", 600_000, "WRITE")
         sentinel_address = deployed.with_password(deployed.sentinels.addresses[0])
         query = ("SENTINEL", "MASTER", deployed.sentinels.master_name)
-        with RedisConnection(sentinel_address) as link:
-            wait_until(lambda: b"999999999" in link.call(*query), "the pause is noticed")
+        with RedisConnection(sentinel_address) as conn:
+            wait_until(lambda: b"999999999" in conn.call(*query), "the pause is noticed")
         deployed.signal(signal.SIGSTOP)
         deployed.wait_for_promotion()
         assert deployed.call("GET", "held") == "1"
@@ -371,5 +371,5 @@ def test_archive_status_and_down_follow_a_failover(tmp_path):
 
 def _is_archived_at(deployed) -> bool:
     end = int(deployed.info("replication")["master_repl_offset"])
-    with RedisConnection(deployed.master) as link:  # the archiver follows one of its replicas
-        return (wait_until_stored(link, end, 0) or 0) >= end
+    with RedisConnection(deployed.master) as conn:  # the archiver follows one of its replicas
+        return (wait_until_stored(conn, end, 0) or 0) >= end

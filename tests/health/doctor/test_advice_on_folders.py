@@ -178,10 +178,10 @@ def test_up_has_every_database_that_the_data_uses(tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF, "--databases", "300") as server:
         fill(server, "key", 9)
-        with RedisConnection(Address(LOOPBACK, server.port, db=299)) as link:
-            link.call("SET", "its", "own")
-            link.call("FLUSHDB")
-            link.call("SET", "its", "last")
+        with RedisConnection(Address(LOOPBACK, server.port, db=299)) as conn:
+            conn.call("SET", "its", "own")
+            conn.call("FLUSHDB")
+            conn.call("SET", "its", "last")
     (data / "server.log").unlink()
     for options in (("--server", "embedded"), (), ()):  # after a rewrite, too
         with run_local_server("--data", str(data), *options) as up:

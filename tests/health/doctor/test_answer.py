@@ -118,7 +118,7 @@ def test_ignore_rule_applies_only_to_matching_findings(rule, left):
         "x", [make_diagnosis("workers.none").with_queue(queue) for queue in queues], ()
     )
     result = apply_ignore_rules(report, ignore.parse([rule]))
-    assert [finding.place for finding in result.found] == left
+    assert [finding.queue_label for finding in result.found] == left
     assert len(result.accepted) == 3 - len(left)
     assert result.exit_status == int(bool(left))
 

@@ -16,7 +16,7 @@ PLACE = "/data/appendonlydir"
 SEEN = EnableAofFacts(
     "redis://h:6379",
     is_on=False,
-    place=PLACE,
+    location=PLACE,
     data=1000,
     old=None,
     snapshot=None,

@@ -117,7 +117,7 @@ def test_watch_obeys_expectations_and_warns_of_misspellings(url, tmp_path):
     rules = (*STATED, "deda:workers=none", "dead:maxwait=1h")
     settings = WatchSettings(state=tmp_path, ignore=tuple(HOST_FINDING_IDS), expect=rules)
     with Watcher(TargetRequest(url), None, settings, warnings.append) as watcher:
-        findings = [notice.finding for _round in range(2) for notice in watcher.run_check().told]
+        findings = [notice.finding for _round in range(2) for notice in watcher.run_check().notices]
     assert {finding.queue: finding.id for finding in findings if finding.queue} == AMISS
     assert [warning.rpartition(". ")[2] for warning in warnings] == [
         'Did you mean "maxWait"?',

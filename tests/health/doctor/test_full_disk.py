@@ -46,7 +46,7 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         wait_until(fault.is_rejecting_writes, "writes to be refused")
 
         with pytest.raises(TargetError, match="still cannot write") as exc_info:
-            doctor_fixes.heal(url, agree=lambda _plan: pytest.fail("it is not asked"))
+            doctor_fixes.heal(url, confirm=lambda _plan: pytest.fail("it is not asked"))
         assert "Nothing was changed" in exc_info.value.why
         assert rig.info()["aof_rewrites"] == "1"
 
@@ -61,7 +61,7 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         assert "now, before any restart" in damaged.do
         assert advised_commands(damaged.do)[0].endswith(" bgrewriteaof")
 
-        healed = doctor_fixes.heal(url, agree=lambda _plan: None)
+        healed = doctor_fixes.heal(url, confirm=lambda _plan: None)
         assert healed.steps == ("rewrote the append-only file",)
         assert disk_writes.parse_write_failures(
             data_folder.read_log_tail(rig.data)

@@ -80,7 +80,7 @@ def test_failed_fsync_heals_in_ten_seconds_without_loss(tmp_path, server):
     with start_faulty_server(tmp_path, server) as faulty:
         faulty.fail_fsyncs(failures=1)
         assert faulty.misconf(), "it stays so by itself"
-        healed = run.heal(url_of(faulty.server), agree=confirm_plan)
+        healed = run.heal(url_of(faulty.server), confirm=confirm_plan)
         assert healed.steps
         assert healed.seconds <= LONGEST_SECONDS
         assert faulty.server.call("SET", "later", "value") == b"OK"
@@ -101,7 +101,7 @@ def test_failing_disk_is_reported_and_aof_stays_on(tmp_path, server):
     with start_faulty_server(tmp_path, server) as faulty:
         faulty.fail_fsyncs(failures=MANY)
         with pytest.raises(TargetError, match="still cannot write") as exc_info:
-            run.heal(url_of(faulty.server), agree=confirm_plan)
+            run.heal(url_of(faulty.server), confirm=confirm_plan)
         assert exc_info.value.code == "target.not_healed"
         assert faulty.misconf()
         assert faulty.server.info("persistence")["aof_enabled"] == "1"

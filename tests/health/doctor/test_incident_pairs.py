@@ -197,7 +197,7 @@ def diagnose(*names):
 def iter_harmful_steps(report, name):
     incident = INCIDENTS[name]
     for item in (*report.found, *report.all_notes):
-        if incident.queue is None or item.place == str(Queue("bull", name)):
+        if incident.queue is None or item.queue_label == str(Queue("bull", name)):
             for step in item.explanation.steps:
                 text = " ".join((WARNING.sub("", step.text.lower()), *step.commands))
                 if any(re.search(harm, text, re.IGNORECASE) for harm in incident.harmed_by):

@@ -33,7 +33,7 @@ def server(tmp_path) -> Iterator[Server]:
 
 
 @pytest.fixture
-def link(server) -> Iterator[RedisConnection]:
+def conn(server) -> Iterator[RedisConnection]:
     with RedisConnection(address.parse(url_of(server))) as connection:
         yield connection
 
@@ -67,14 +67,14 @@ def test_sample_uses_its_limit_and_covers_every_state():
         (3000, "+memory", "in a sample of 1,000 of 3,000 jobs is logs of job 77"),
     ],
 )
-def test_queues_show_finds_the_largest_field(server, link, count, permission, claim):
+def test_queues_show_finds_the_largest_field(server, conn, count, permission, claim):
     server.call("HSET", MAILS.key("meta"), "version", "bullmq:6.7.0")
     server.call_all(("HSET", f"bull:mails:{job}", "data", "{}") for job in range(count))
     server.call("RPUSH", MAILS.key("wait"), *range(count))
     server.call("RPUSH", MAILS.key("77:logs"), "x" * 9000)
     server.call("HSET", MAILS.key("78"), "progress", "x" * 5000)
     server.call("ACL", "SETUSER", "default", permission)
-    (fact,), _attempts = read_health(link, inspect_queue(link, MAILS))
+    (fact,), _attempts = read_health(conn, inspect_queue(conn, MAILS))
     assert fact.startswith(f"the largest field {claim} (")
 
 
@@ -87,24 +87,24 @@ def test_full_memory_finding_reports_largest_job_field(server):
     assert "the largest field is returnvalue of job 77" in finding.seen
 
 
-def test_ordinary_queues_are_not_measured(server, link):
+def test_ordinary_queues_are_not_measured(server, conn):
     sample = replace(live_facts.HEALTHY_SAMPLE, counts={"waiting": 20_000})
     memory = [MemoryShare("jobs", MAILS, "waiting", 20_000, 10 << 20)]
     activity = live_facts.make_running_server(
         queues=live_facts.queue(sample), memory=memory
     ).activity
-    add_job_sizes(link, activity)
+    add_job_sizes(conn, activity)
     assert "cmdstat_lrange" not in server.info("commandstats")
 
 
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("library", ["bullmq-4", "bullmq-5", "bullmq"])
-def test_slow_log_shows_method_and_host(server, link, library):
+def test_slow_log_shows_method_and_host(server, conn, library):
     server.call("CONFIG", "SET", "slowlog-log-slower-than", 0)
     server.call("CONFIG", "SET", "slowlog-max-len", 1000)
     run_bullmq(server, library, "methods")
-    entries = parse_slowlog(link.call("SLOWLOG", "GET", 1000), 0)[::-1]
+    entries = parse_slowlog(conn.call("SLOWLOG", "GET", 1000), 0)[::-1]
     assert " ".join(dict.fromkeys(entry.operation for entry in entries if entry.operation)) == (
         "add() or addBulk() getState() getJobs() changePriority() remove() retryJobs() "
         "promoteJobs() clean() drain() obliterate()"

@@ -73,15 +73,15 @@ def test_fixes_work_on_each_version(tmp_path, row):
     with start_server(tmp_path, server=row.server) as server:
         url = url_of(server)
         server.call("SET", "key", 1)
-        assert run.enable_append_only(url, agree=lambda _plan: None).seconds
+        assert run.enable_append_only(url, confirm=lambda _plan: None).seconds
         assert server.info("persistence")["aof_enabled"] == "1"
         lasting = next(
             finding for finding in verify(url).findings if finding.check == "persistence.lasting"
         )
         assert lasting.verdict is Verdict.WARN
-        assert run.heal(url, agree=lambda _plan: None).steps == ()
+        assert run.heal(url, confirm=lambda _plan: None).steps == ()
         fill_with_completed_jobs(server)
-        assert run.free_memory(url, agree=lambda _plan: None).jobs > 0
+        assert run.free_memory(url, confirm=lambda _plan: None).jobs > 0
 
 
 def test_second_log_is_not_taken_for_a_host(tmp_path):

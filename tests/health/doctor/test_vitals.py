@@ -100,9 +100,9 @@ def test_rising_error_is_shown_and_is_a_problem_if_it_affects_queues(word, comma
         queues=queue(DRAINED), clients=[WORKER], load=ServerLoadSample(2, {}, after)
     )
     fact = f"the server answered other clients with 20 {word} errors in 2.0s"
-    assert [(note.place, note.text) for note in vitals.iter_unusual_facts(server.activity)] == [
-        ("", fact)
-    ]
+    assert [
+        (note.queue_label, note.text) for note in vitals.iter_unusual_facts(server.activity)
+    ] == [("", fact)]
     present = [finding.id for finding in get_diagnoses(server) if word in finding.seen]
     assert present == (["errors.rising"] if command == "evalsha" else [])
 

@@ -54,7 +54,7 @@ def get_ttl_ms(server: Server, key: str) -> int:
 
 def get_affected_queues(found: Diagnoses, name: str) -> list[str]:
     """Return the queues that have a problem."""
-    return [finding.place for finding in found.found if finding.id == name]
+    return [finding.queue_label for finding in found.found if finding.id == name]
 
 
 def add_by_hand(server: Server, queue: str, job: int = 1) -> None:

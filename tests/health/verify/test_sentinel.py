@@ -58,8 +58,8 @@ def test_healthy_deployment_passes_at_any_member_address(deployed):
 
 
 def is_flagged_down(deployed: Deployment, sentinel: Address, replica: Address) -> bool:
-    with RedisConnection(deployed.with_password(sentinel)) as link:
-        entries = link.call("SENTINEL", "REPLICAS", deployed.sentinels.master_name)
+    with RedisConnection(deployed.with_password(sentinel)) as conn:
+        entries = conn.call("SENTINEL", "REPLICAS", deployed.sentinels.master_name)
     flags = {int(entry["port"]): entry["flags"] for entry in map(parse_fields, entries)}
     return "s_down" in flags.get(replica.port, "")
 

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 
 @pytest.fixture
-def link(tmp_path):
+def conn(tmp_path):
     with (
         start_server(tmp_path, *SETTINGS) as server,
         RedisConnection(Address(LOOPBACK, server.port)) as opened,
@@ -32,21 +32,21 @@ def link(tmp_path):
         yield opened
 
 
-def make_watcher(link, folder, *ignore):
+def make_watcher(conn, folder, *ignore):
     settings = WatchSettings(every=1, state=folder / "state", ignore=(*HOST_FINDING_IDS, *ignore))
-    return Watcher(TargetRequest(str(link.address)), None, settings)
+    return Watcher(TargetRequest(str(conn.address)), None, settings)
 
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
-def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path):
+def test_reports_failing_job_name_when_finished_jobs_are_removed(conn, tmp_path):
     queues = ("one-name-removed", "one-name-bull")
     findings = {}
-    command = [tiers.program("node"), SUPPORT / "departures.mjs", str(link.address.port), *queues]
+    command = [tiers.program("node"), SUPPORT / "departures.mjs", str(conn.address.port), *queues]
     with (
         subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as app,
-        make_watcher(link, tmp_path) as watcher,
+        make_watcher(conn, tmp_path) as watcher,
     ):
         assert app.stdout.readline() == "ready\n"
         print(*(f"break {queue}" for queue in queues), sep="\n", file=app.stdin, flush=True)
@@ -60,7 +60,7 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
                 findings.update(
                     {
                         notice.finding.queue: notice.finding
-                        for notice in view.told
+                        for notice in view.notices
                         if notice.finding.queue
                     }
                 )
@@ -76,50 +76,50 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
 
 
 @pytest.mark.slow
-def test_counts_survive_restart_and_gaps_are_unknown(link, tmp_path):
-    make_idle_queue(link, "mails", 1)
-    run_jobs(link, "mails", 5)
-    with make_watcher(link, tmp_path) as watcher:
+def test_counts_survive_restart_and_gaps_are_unknown(conn, tmp_path):
+    make_idle_queue(conn, "mails", 1)
+    run_jobs(conn, "mails", 5)
+    with make_watcher(conn, tmp_path) as watcher:
         watcher.run_check()
-    run_jobs(conn=link, queue="mails", jobs=2, name="reset", end="failed")
-    with make_watcher(link, tmp_path) as watcher:
+    run_jobs(conn=conn, queue="mails", jobs=2, name="reset", end="failed")
+    with make_watcher(conn, tmp_path) as watcher:
         activity = watcher.run_check().activity["bull:mails"]
         assert activity.names["mail"].completed == 5
         assert activity.names["reset"].failed == 2
         assert activity.recent.completed == 0
         assert activity.recent.failed == 2
         assert activity.is_complete is True
-        run_jobs(link, "mails", 4000)
+        run_jobs(conn, "mails", 4000)
         view = watcher.run_check()
     assert not view.activity["bull:mails"].is_complete
     assert view.queues["bull:mails"].completed == 4000
 
 
-def test_denied_events_fall_back_to_examining_every_queue(link, tmp_path):
-    make_idle_queue(link, "mails", 1)
-    with make_watcher(link, tmp_path) as watcher:
+def test_denied_events_fall_back_to_examining_every_queue(conn, tmp_path):
+    make_idle_queue(conn, "mails", 1)
+    with make_watcher(conn, tmp_path) as watcher:
         watcher.run_check()
-        link.call("ACL", "SETUSER", "default", "-xread")
+        conn.call("ACL", "SETUSER", "default", "-xread")
         view = watcher.run_check()
     assert not view.activity["bull:mails"].is_complete
     assert any("the server rejected XREAD" in reason for reason in view.unseen)
 
 
 @pytest.mark.slow
-def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(link, tmp_path):
-    make_idle_queue(link, "mails", 1)
-    with make_watcher(link, tmp_path) as watcher:
+def test_quiet_queue_is_examined_when_jobs_wait_and_deletion_is_reported(conn, tmp_path):
+    make_idle_queue(conn, "mails", 1)
+    with make_watcher(conn, tmp_path) as watcher:
 
         def poll_finding_ids():
             return [
-                notice.finding.id for notice in watcher.run_check().told if notice.finding.queue
+                notice.finding.id for notice in watcher.run_check().notices if notice.finding.queue
             ]
 
         assert poll_finding_ids() + poll_finding_ids() == []
-        link.call("DEL", "bull:mails:completed")
-        link.call_all(build_waiting_queue("mails", 20))
+        conn.call("DEL", "bull:mails:completed")
+        conn.call_all(build_waiting_queue("mails", 20))
         assert poll_finding_ids() + poll_finding_ids() == ["workers.none"]
-        link.call("DEL", *link.call("KEYS", "bull:mails:*"))
+        conn.call("DEL", *conn.call("KEYS", "bull:mails:*"))
         assert poll_finding_ids() == ["jobs.lost"]
 
 
@@ -146,14 +146,14 @@ def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_failures_during_restart_are_reported_and_resolved_once(link, tmp_path):
-    make_idle_queue(link, "mails", 1)
-    with make_watcher(link, tmp_path) as watcher:
+def test_failures_during_restart_are_reported_and_resolved_once(conn, tmp_path):
+    make_idle_queue(conn, "mails", 1)
+    with make_watcher(conn, tmp_path) as watcher:
         watcher.run_check()
-    run_jobs(link, "mails", 60, end="failed")
-    run_jobs(link, "mails", 9)
-    with make_watcher(link, tmp_path) as watcher:
-        notices = [notice for _round in range(3) for notice in watcher.run_check().told]
+    run_jobs(conn, "mails", 60, end="failed")
+    run_jobs(conn, "mails", 9)
+    with make_watcher(conn, tmp_path) as watcher:
+        notices = [notice for _round in range(3) for notice in watcher.run_check().notices]
     problem, end = (notice for notice in notices if notice.finding.queue)
     assert problem.finding.seen.endswith(
         "60 jobs in a row failed after all attempts (9 jobs have completed since)"
@@ -168,40 +168,40 @@ def test_failures_during_restart_are_reported_and_resolved_once(link, tmp_path):
     [(2, (), 1), (0, (), 0), (2, ("watch.digest",), 0), (2, ("jobs.failed:mails",), 0)],
 )
 def test_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
-    link, tmp_path, failed, ignore, entries
+    conn, tmp_path, failed, ignore, entries
 ):
-    make_idle_queue(link, "mails", 1)
-    run_jobs(conn=link, queue="mails", jobs=failed, name="reset", end="failed")
-    run_jobs(link, "mails", 8)
-    with make_watcher(link, tmp_path, *ignore) as watcher:
-        assert "digest" not in [notice.kind for notice in watcher.run_check().told]
+    make_idle_queue(conn, "mails", 1)
+    run_jobs(conn=conn, queue="mails", jobs=failed, name="reset", end="failed")
+    run_jobs(conn, "mails", 8)
+    with make_watcher(conn, tmp_path, *ignore) as watcher:
+        assert "digest" not in [notice.kind for notice in watcher.run_check().notices]
     file = tmp_path / "state/state.json"
     state = json.loads(file.read_text())
     state["digest"]["since"] -= 86_400
     file.write_text(json.dumps(state))
-    with make_watcher(link, tmp_path, *ignore) as watcher:
-        notices = [notice for _round in range(2) for notice in watcher.run_check().told]
+    with make_watcher(conn, tmp_path, *ignore) as watcher:
+        notices = [notice for _round in range(2) for notice in watcher.run_check().notices]
     seen = [notice.finding.seen for notice in notices if notice.kind == "digest"]
     assert seen == ["bull:mails: 2 of 10 finished jobs (2 named reset)"] * entries
 
 
 @pytest.mark.slow
-def test_eviction_alert_resolves_and_fires_again(link, tmp_path):
+def test_eviction_alert_resolves_and_fires_again(conn, tmp_path):
     def evict():
-        link.call("SET", "key", "value")
-        link.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", 1)
-        wait_until(lambda: link.call("DBSIZE") == 0, "the keys are evicted")
-        link.call("CONFIG", "SET", "maxmemory", "256mb")
+        conn.call("SET", "key", "value")
+        conn.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", 1)
+        wait_until(lambda: conn.call("DBSIZE") == 0, "the keys are evicted")
+        conn.call("CONFIG", "SET", "maxmemory", "256mb")
 
     def poll_evictions(rounds):
-        notices = [notice for _round in range(rounds) for notice in watcher.run_check().told]
+        notices = [notice for _round in range(rounds) for notice in watcher.run_check().notices]
         return [
             notice.effective_outcome or notice.kind
             for notice in notices
             if notice.finding.id == "keys.evicted"
         ]
 
-    with make_watcher(link, tmp_path) as watcher:
+    with make_watcher(conn, tmp_path) as watcher:
         evict()
         assert poll_evictions(QUIET_CHECKS_TO_RESOLVE + 2) == [
             "problem",

@@ -78,7 +78,7 @@ def test_reports_lost_jobs_even_if_their_cause_is_ignored(server, tmp_path, igno
     with make_watcher(server, tmp_path, ignore) as watcher:
         watcher.run_check()
         server.call("FLUSHALL")
-        notices = watcher.run_check().told
+        notices = watcher.run_check().notices
     assert [notice.finding.id for notice in notices if notice.kind == "event"] == expected
 
 
@@ -113,7 +113,7 @@ def test_resolves_a_version_warning_only_after_an_upgrade(server, tmp_path):
         endings = {
             notice.finding.queue: notice.resolution_headline
             for _check in range(2)
-            for notice in watcher.run_check().told
+            for notice in watcher.run_check().notices
             if notice.finding.id == "bullmq.release"
         }
     assert endings["deleted"] == "Alert closed: nothing is left to check"

@@ -64,7 +64,7 @@ def test_reports_no_loss_for_completed_jobs_whose_events_were_not_read(server, t
             server.call("DEL", f"bull:mails:{job}")
             server.call("XADD", "bull:mails:events", "*", "event", "completed", "jobId", job)
         view = watcher.run_check()
-    assert "jobs.lost" not in [notice.finding.id for notice in view.told]
+    assert "jobs.lost" not in [notice.finding.id for notice in view.notices]
     assert not view.activity["bull:mails"].is_complete
 
 

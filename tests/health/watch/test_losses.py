@@ -210,7 +210,7 @@ def test_new_watcher_merges_a_held_alert_with_its_restore(site):
 def test_single_check_does_not_delay_alerts(site):
     with site.suspend_backup(), site.open_watcher() as watcher:
         site.come_back()
-        assert [notice.finding.id for notice in watcher.run_check().told] == ["server.restarted"]
+        assert [notice.finding.id for notice in watcher.run_check().notices] == ["server.restarted"]
 
 
 @pytest.mark.parametrize("first_id", ["server.flushed", "jobs.lost"])

@@ -39,7 +39,7 @@ def wait_for_notice(watching):
 
     def has_news():
         notices.extend(
-            new for new in watching.run_check().told if new.kind not in ("risk", "digest")
+            new for new in watching.run_check().notices if new.kind not in ("risk", "digest")
         )
         return notices
 
@@ -144,7 +144,7 @@ def test_growing_memory_is_not_mistaken_for_lost_permissions(server, tmp_path):
         jobs = range(3, 1200, 2)
         server.call_all([("HSET", f"bull:mails:{job}", "data", "1" * 25_000) for job in jobs])
         views = [watching.run_check() for _round in range(3)]
-    assert [notice for view in views for notice in view.told if notice.kind == "problem"] == []
+    assert [notice for view in views for notice in view.notices if notice.kind == "problem"] == []
     assert set(views[-1].unseen) <= set(unchecked)
 
 

@@ -168,7 +168,7 @@ def test_alerts_baselines_and_history_survive_new_disks_and_a_new_address(tmp_pa
 def test_new_watcher_reports_a_skipped_restore_only_while_its_loss_is_open(tmp_path, ending):
     def check_with_new_state(name):
         with make_watcher(env.server, tmp_path / name, archive=env.address) as watcher:
-            return [notice.finding.id for notice in watcher.run_check().told]
+            return [notice.finding.id for notice in watcher.run_check().notices]
 
     with ExitStack() as stack:
         env = AutoRestoreEnv(tmp_path, stack, ("--exports",))

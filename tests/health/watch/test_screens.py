@@ -72,7 +72,7 @@ def test_alert_from_the_history_of_a_queue(name, incident):
 
 
 def collect_notices(watcher, checks=2):
-    return [notice for _check in range(checks) for notice in watcher.run_check().told]
+    return [notice for _check in range(checks) for notice in watcher.run_check().notices]
 
 
 @pytest.mark.slow

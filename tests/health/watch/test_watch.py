@@ -46,7 +46,7 @@ def server(tmp_path):
 
 
 def poll_notices(watching, rounds=1):
-    notices = [notice for _round in range(rounds) for notice in watching.run_check().told]
+    notices = [notice for _round in range(rounds) for notice in watching.run_check().notices]
     return [
         (notice.kind, notice.finding.id, notice.finding.queue)
         for notice in notices
@@ -83,7 +83,7 @@ def test_short_alert_for_missing_workers_has_its_first_step_and_points_to_doctor
     server.call_all(build_waiting_queue("mails", 3))
     with make_watcher(server, tmp_path) as watching:
         assert poll_notices(watching, 2) == [("problem", "workers.none", "mails")]
-        (notice,) = (notice for notice in watching.view.told if notice.kind == "problem")
+        (notice,) = (notice for notice in watching.view.notices if notice.kind == "problem")
     summary = AlertMessage("server", [notice]).summary()
     assert f"Fix: {notice.finding.steps[0].text}" in summary
     assert extract_commands(summary) == [f"sturdis doctor {url_of(server)}"]
@@ -99,7 +99,7 @@ def test_alert_after_a_silence_has_the_command_for_details(server, tmp_path):
         request_silence(tmp_path / "state", clock.now_ms() / 1000 + HOUR)
         assert poll_notices(watching, 2) == []
         request_silence(tmp_path / "state", 0)
-        summary = AlertMessage("server", watching.run_check().told).summary()
+        summary = AlertMessage("server", watching.run_check().notices).summary()
     assert f"sturdis doctor {url_of(server)}" in extract_commands(summary)
 
 
@@ -117,7 +117,7 @@ def test_outage_resolves_nothing_and_empty_restart_is_reported(server, tmp_path)
                 ("event", "server.restarted", ""),
                 ("resolved", "server.unreachable", ""),
             ]
-        assert "3 in bull:mails" in watching.view.told[0].finding.seen
+        assert "3 in bull:mails" in watching.view.notices[0].finding.seen
 
 
 @pytest.mark.slow
@@ -138,7 +138,7 @@ def test_failover_is_reported_without_a_loss(server, tmp_path):
 
         wait_until(has_failed_over, "the replica is master")
         assert ("event", "server.failover", "") in poll_notices(watching)
-        assert watching.view.told[0].finding.what == "Redis failed over"
+        assert watching.view.notices[0].finding.what == "Redis failed over"
 
 
 @pytest.mark.slow
@@ -166,7 +166,7 @@ def test_command_in_alert_restores_deleted_jobs(server, tmp_path, accident, even
         server.call_all([("LPUSH", "bull:mails:wait", 21), accident])
         archives.wait_until_stored(server)
         assert poll_notices(watching) == [event]
-        do = watching.view.told[0].finding.do
+        do = watching.view.notices[0].finding.do
         assert watching.view.archive.chains
         assert re.search("sturdis restore (file://)?/", do.partition(" --")[0])
         assert ("problem", "archive", "") not in poll_notices(watching, 2), "the loss is sent once"
@@ -213,7 +213,7 @@ def test_message_and_restore_say_to_start_a_stopped_backup_process_first(server,
             assert not wait_for_archiver(open_store(store), conn, warnings.append)
         server.call("DEL", "bull:mails:wait")
         assert poll_notices(watching) == [("event", "jobs.lost", "mails")]
-        first, _heading, restore, *_rest = watching.view.told[0].finding.do.splitlines()
+        first, _heading, restore, *_rest = watching.view.notices[0].finding.do.splitlines()
     assert first.startswith("first start the backup process")
     assert "If the backup process is stopped, start it" in warnings[0]
     with archives.archiving(server, open_store(store)):
@@ -232,7 +232,7 @@ def test_command_in_alert_restores_jobs_after_empty_restart(server, tmp_path):
         server.kill()
         with start_server(tmp_path / "empty", *SETTINGS, port=server.port) as empty:
             assert poll_notices(watching)[0] == ("event", "server.restarted", "")
-            run_printed_command(watching.view.told[0].finding.do.splitlines()[1] + " --yes")
+            run_printed_command(watching.view.notices[0].finding.do.splitlines()[1] + " --yes")
             assert empty.call("LLEN", "bull:mails:wait") == 20
 
 
@@ -288,7 +288,7 @@ def test_failing_resolves_on_new_completions_and_lists_leftovers(server, tmp_pat
         assert poll_notices(watching, 2) == [("problem", "jobs.failing", "mails")]
         server.call_all(build_event_commands("completed", range(21, 25)))
         assert poll_notices(watching, 2) == [("resolved", "jobs.failing", "mails")]
-        (end,) = watching.view.told
+        (end,) = watching.view.notices
     assert end.effective_outcome == "Over, but failed jobs are left"
     assert "The queue has 20 failed jobs." in end.note
     run_printed_command(end.to_dict()["retry"].partition("    ")[0] + " --yes")
@@ -321,10 +321,10 @@ def test_resolution_counts_jobs_in_backoff_and_promotes_them(server, tmp_path):
         wait_until(
             lambda: poll_notices(watching) == [("problem", "jobs.retrying", "mails")], "the alarm"
         )
-        assert "queues promote" in extract_commands(watching.view.told[0].finding.do)[-1]
+        assert "queues promote" in extract_commands(watching.view.notices[0].finding.do)[-1]
         app(build_add_script(1) + build_finish_script(1))
         assert poll_notices(watching, 2) == [("resolved", "jobs.retrying", "mails")]
-        (end,) = watching.view.told
+        (end,) = watching.view.notices
     assert end.note == "460 jobs are still waiting for another attempt."
     assert end.retry.startswith("skip the backoff")
     (promote,) = extract_commands(end.retry)
@@ -344,7 +344,7 @@ def test_retry_does_not_end_failing_before_a_job_completes(server, tmp_path):
         assert poll_notices(watching, 2) == []
         server.call_all(build_event_commands("completed", [1]))
         assert poll_notices(watching, 2) == [("resolved", "jobs.failing", "mails")]
-        assert watching.view.told[0].effective_outcome == "Resolved"
+        assert watching.view.notices[0].effective_outcome == "Resolved"
 
 
 @pytest.mark.slow
@@ -362,7 +362,7 @@ def test_detects_drain_beyond_the_event_read_limit(server, tmp_path):
         assert "jobs.lost" not in [name for _kind, name, _queue in poll_notices(watching)]
         server.call_all([("LTRIM", "bull:mails:wait", 0, 99), *completed(1200)])
         assert ("event", "jobs.lost", "mails") in poll_notices(watching)
-        assert "at least 1,500 of the 2,800 jobs" in watching.view.told[0].finding.seen
+        assert "at least 1,500 of the 2,800 jobs" in watching.view.notices[0].finding.seen
 
 
 DELAYED = "{ delay: 3600000 }"
@@ -382,7 +382,7 @@ def test_short_lived_jobs_hide_no_drain_and_count_once(server, tmp_path, package
         assert "jobs.lost" not in [name for _kind, name, _queue in poll_notices(watching)]
         app(build_add_script(60) + build_finish_script(60) + "await queue('mails').drain(true);")
         assert ("event", "jobs.lost", "mails") in poll_notices(watching)
-        assert " of the 50 jobs" in watching.view.told[0].finding.seen
+        assert " of the 50 jobs" in watching.view.notices[0].finding.seen
         poll_notices(watching)
         assert watching.history.count_finished(0) == {"bull:mails": (150, 0)}
 
@@ -412,7 +412,7 @@ def test_alert_commands_restore_every_deletion_in_one_check(server, tmp_path, by
         app("await queue('other').drain();")
         store()
         poll_notices(watching)
-        body = AlertMessage("", watching.view.told).summary()
+        body = AlertMessage("", watching.view.notices).summary()
         for command in re.findall(r"sturdis restore .*", body):
             run_printed_command(f"{command} --yes")
     assert server.call("ZCARD", "bull:mails:delayed") == 75, body
@@ -426,7 +426,7 @@ def test_deleting_the_stuck_jobs_is_not_reported_as_resolved(server, tmp_path):
         poll_notices(watching, 2)
         server.call("DEL", *server.call("KEYS", "bull:mails:*"))
         assert poll_notices(watching, 2) == [("resolved", "workers.none", "mails")]
-        assert watching.view.told[0].effective_outcome == "Ended by a loss of jobs"
+        assert watching.view.notices[0].effective_outcome == "Ended by a loss of jobs"
 
 
 @pytest.mark.slow

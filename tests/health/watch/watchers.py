@@ -18,5 +18,5 @@ def start_app(server, folder, package="bullmq"):
 
 
 def find_problems(watcher, checks=1):
-    notices = (notice for _check in range(checks) for notice in watcher.run_check().told)
+    notices = (notice for _check in range(checks) for notice in watcher.run_check().notices)
     return {notice.finding.id: notice.finding for notice in notices if notice.kind == "problem"}

@@ -78,9 +78,9 @@ def write(server: str) -> Base:
         for database in DATABASES:
             _fill(_client(instance, database), database)
         data = _rewrite(instance, folder)
-        instance.link.config_set("maxmemory-policy", "allkeys-lfu")
+        instance.conn.config_set("maxmemory-policy", "allkeys-lfu")
         with_frequencies = _rewrite(instance, folder)
-        instance.link.config_set("maxmemory-policy", "allkeys-lru")
+        instance.conn.config_set("maxmemory-policy", "allkeys-lru")
         with_idle_times = _rewrite(instance, folder)
         return Base(
             jobs=jobs,
@@ -121,10 +121,10 @@ def _client(instance: LoadedServer, database: int) -> Any:
 
 def _rewrite(instance: LoadedServer, folder: Path) -> bytes:
     if (folder.parent / LEGACY_AOF_FILENAME).exists():
-        instance.link.save()
+        instance.conn.save()
         return (folder.parent / SNAPSHOT_FILENAME).read_bytes()
     before = set(folder.glob("*.rdb"))
-    instance.link.bgrewriteaof()
+    instance.conn.bgrewriteaof()
     wait_until(lambda: bool(set(folder.glob("*.rdb")) - before), "a new base")
     (path,) = set(folder.glob("*.rdb")) - before
     return path.read_bytes()

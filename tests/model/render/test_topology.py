@@ -15,7 +15,7 @@ def render_warnings(folder, before: str, after: str, *, helm: bool = False) -> s
     file = folder / "sturdis.yaml"
     for text in (before, after):
         file.write_text(HEAD + text)
-        plan = run.render(folder, spec_file=file, agree=lambda _plan: None, helm=helm)
+        plan = run.render(folder, spec_file=file, confirm=lambda _plan: None, helm=helm)
     return "\n".join(plan.warnings)
 
 

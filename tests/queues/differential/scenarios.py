@@ -155,7 +155,7 @@ def clean_ours(copies, file, *, interferes=False):
     copies.original = copies.read()
     with UndoFile(file, db=OURS, reason="clean") as export:
         copies.counts["jobs in clean"] += clean.clean(
-            copies.ours, plan, export, done=lambda _totals: None
+            copies.ours, plan, export, on_progress=lambda _totals: None
         ).jobs
     return places
 

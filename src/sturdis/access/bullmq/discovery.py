@@ -28,8 +28,8 @@ def find_queues(
     snapshots: list[QueueSnapshot] = []
     if names:
         for queue in dict.fromkeys(names):
-            with keyspace.using_database(link := masters.get_connection(queue), queue.db):
-                snapshots.append(require_queue(link, queue))
+            with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
+                snapshots.append(require_queue(conn, queue))
         return snapshots, FULL_COVERAGE
     search_result = search.search_names(
         masters,
@@ -40,9 +40,9 @@ def find_queues(
         least_step=budget.clamp_page_size(masters.entry, search.KEYS_PER_SCAN),
     )
     for db, candidates in search_result.databases.items():
-        for _name, link, local_names in masters.iter_queue_owners(candidates.names):
-            with keyspace.using_database(link, db):
-                snapshots += _read_queues(link, local_names, candidates.guessed)
+        for _name, conn, local_names in masters.iter_queue_owners(candidates.names):
+            with keyspace.using_database(conn, db):
+                snapshots += _read_queues(conn, local_names, candidates.guessed)
     return snapshots, search.update_coverage(search_result.coverage, masters)
 
 
@@ -62,55 +62,55 @@ def rediscover_queues(
     snapshots: list[QueueSnapshot] = []
     for db, candidates in search_result.databases.items():
         names = dict.fromkeys((*(queue for queue in known if queue.db == db), *candidates.names))
-        for _name, link, local_names in masters.iter_queue_owners(
+        for _name, conn, local_names in masters.iter_queue_owners(
             queue for queue in names if queue not in skipped
         ):
-            with keyspace.using_database(link, db):
-                snapshots += _read_queues(link, local_names, candidates.guessed.difference(known))
+            with keyspace.using_database(conn, db):
+                snapshots += _read_queues(conn, local_names, candidates.guessed.difference(known))
     return snapshots, search.update_coverage(search_result.coverage, masters)
 
 
 def _read_queues(
-    link: RedisConnection, names: Sequence[Queue], guessed: Container[Queue]
+    conn: RedisConnection, names: Sequence[Queue], guessed: Container[Queue]
 ) -> list[QueueSnapshot]:
     """Read the candidate queues, skipping guessed names that the ACL denies."""
     try:
-        return queues.snapshot_queues(link, names)
+        return queues.snapshot_queues(conn, names)
     except RefusedError as error:
         if not ErrorReply(str(error)).is_forbidden:
             raise
-    snapshots = queues.snapshot_queues(link, [name for name in names if name not in guessed])
+    snapshots = queues.snapshot_queues(conn, [name for name in names if name not in guessed])
     guessed_names = [name for name in names if name in guessed]
-    replies = link.call_all([("EXISTS", name.key("id")) for name in guessed_names])
+    replies = conn.call_all([("EXISTS", name.key("id")) for name in guessed_names])
     pairs = zip(guessed_names, replies, strict=True)
     return snapshots + queues.snapshot_queues(
-        link, [name for name, reply in pairs if isinstance(reply, int)]
+        conn, [name for name, reply in pairs if isinstance(reply, int)]
     )
 
 
-def require_queue(link: RedisConnection, queue: Queue) -> QueueSnapshot:
+def require_queue(conn: RedisConnection, queue: Queue) -> QueueSnapshot:
     """Read a snapshot of a queue that must exist.
 
     Raises:
         UsageError: `usage` if the queue does not exist.
         RefusedError: The user lacks permission to read the queue.
     """
-    snapshots = queues.snapshot_queues(link, [queue])
+    snapshots = queues.snapshot_queues(conn, [queue])
     if not snapshots:
         raise UsageError(
             "usage",
             f"queue {queue} not found",
             why="no BullMQ keys exist under that name",
-            do=f"{_suggest_queue_name(link, queue)}run `{running_command.suggest('queues')}` "
+            do=f"{_suggest_queue_name(conn, queue)}run `{running_command.suggest('queues')}` "
             "to list all queues.\n"
             "For a queue with a custom prefix, pass PREFIX:QUEUE as its name",
         )
     return snapshots[0]
 
 
-def _suggest_queue_name(link: RedisConnection, queue: Queue) -> str:
+def _suggest_queue_name(conn: RedisConnection, queue: Queue) -> str:
     try:
-        snapshots = search.quick_search(link).queues
+        snapshots = search.quick_search(conn).queues
     except RefusedError:
         return ""
     nearest = suggest.find_closest_queue(queue, (snapshot.queue for snapshot in snapshots))

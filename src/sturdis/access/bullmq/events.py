@@ -64,14 +64,14 @@ class StreamExtent(Struct, frozen=True):
 
 
 def read_latest_events(
-    link: Connection, queues: Sequence[Queue], number: int
+    conn: Connection, queues: Sequence[Queue], number: int
 ) -> Iterator[list[Event] | None]:
     """Yield each queue's latest events, newest first, or None if server memory is too low.
 
     There may be fewer than `number` if they are large.
     """
     commands = [("XREVRANGE", queue.key("events"), "+", "-", "COUNT", number) for queue in queues]
-    for events in _read_ranges(link, commands):
+    for events in _read_ranges(conn, commands):
         try:
             yield take_batch(events, number)
         except ReplyTooLargeError:
@@ -94,26 +94,26 @@ def _event_size(event: Event) -> int:
     return sum(map(len, event.fields.values()))
 
 
-def read_last_id(link: Connection, queue: Queue, until: str = "+") -> str:
+def read_last_id(conn: Connection, queue: Queue, until: str = "+") -> str:
     """Return the newest event ID up to `until`, or an empty string if there is none."""
-    (events,) = _read_ranges(link, [("XREVRANGE", queue.key("events"), until, "-", "COUNT", 1)])
+    (events,) = _read_ranges(conn, [("XREVRANGE", queue.key("events"), until, "-", "COUNT", 1)])
     return next((event.id for event in events), "")
 
 
-def read_extent(link: Connection, queue: Queue) -> StreamExtent:
+def read_extent(conn: Connection, queue: Queue) -> StreamExtent:
     """Return the range of event IDs in a queue's stream."""
     key = queue.key("events")
     ends = [("XRANGE", key, "-", "+", "COUNT", 1), ("XREVRANGE", key, "+", "-", "COUNT", 1)]
-    oldest, newest = (take_batch(events, 1) for events in _read_ranges(link, ends))
+    oldest, newest = (take_batch(events, 1) for events in _read_ranges(conn, ends))
     reply = None
     size = sum(
         math.inf if event.is_truncated else _event_size(event) for event in (*oldest, *newest)
     )
-    if size <= MIN_BYTES or size <= budget.reply_limits(link).batch:  # XINFO returns both events
-        (reply,) = budget.send(link, [("XINFO", "STREAM", key)], size, reads=True)
+    if size <= MIN_BYTES or size <= budget.reply_limits(conn).batch:  # XINFO returns both events
+        (reply,) = budget.send(conn, [("XINFO", "STREAM", key)], size, reads=True)
     if not isinstance(reply, tuple):  # the key is missing, or XINFO is refused
         info = {}
-        is_missing = execute_pipeline(link, [("EXISTS", key)]) == [0]
+        is_missing = execute_pipeline(conn, [("EXISTS", key)]) == [0]
     else:
         info = dict(zip(reply[::2], reply[1::2], strict=True))
         is_missing = False
@@ -129,50 +129,50 @@ def read_extent(link: Connection, queue: Queue) -> StreamExtent:
     return StreamExtent(oldest[0].id, newest[0].id, added, is_untrimmed)
 
 
-def has_events(link: Connection, queue: Queue, *event_ids: str) -> bool:
+def has_events(conn: Connection, queue: Queue, *event_ids: str) -> bool:
     """Return whether the queue's events stream still contains every one of `event_ids`.
 
     Trimming removes the oldest events first, so all later events are then present too.
     """
     key = queue.key("events")
     commands = [("XRANGE", key, event_id, event_id, "COUNT", 1) for event_id in {*event_ids}]
-    return all(event_ids) and all(take_batch(events, 1) for events in _read_ranges(link, commands))
+    return all(event_ids) and all(take_batch(events, 1) for events in _read_ranges(conn, commands))
 
 
-def read(link: Connection, queue: Queue, after: str = "", last: str = "+") -> Iterator[Event]:
+def read(conn: Connection, queue: Queue, after: str = "", last: str = "+") -> Iterator[Event]:
     """Yield the events following `after` (by default all), up to and including `last`."""
     if last == "+" or event_sort_key(after) < event_sort_key(last):
-        yield from read_range(link, queue, verb="XRANGE", first=next_stream_id(after), last=last)
+        yield from read_range(conn, queue, verb="XRANGE", first=next_stream_id(after), last=last)
 
 
-def read_last_states(link: Connection, queue: Queue) -> dict[bytes, str]:
+def read_last_states(conn: Connection, queue: Queue) -> dict[bytes, str]:
     """Return each job's state according to its last event, or its due time in Unix ms."""
     return {
         event.job: to_text(event.detail) if event.kind == "delayed" else event.kind
-        for event in read(link, queue)
+        for event in read(conn, queue)
         if event.job is not None and event.kind in STATE_CHANGE_EVENTS
     }
 
 
 def read_range(
-    link: Connection, queue: Queue, verb: Literal["XRANGE", "XREVRANGE"], first: str, last: str
+    conn: Connection, queue: Queue, verb: Literal["XRANGE", "XREVRANGE"], first: str, last: str
 ) -> Iterator[Event]:
     """Yield the events from `first` to `last`, inclusive."""
-    (events,) = _read_ranges(link, [(verb, queue.key("events"), first, last, "COUNT", PAGE_SIZE)])
+    (events,) = _read_ranges(conn, [(verb, queue.key("events"), first, last, "COUNT", PAGE_SIZE)])
     yield from events
 
 
-def _read_ranges(link: Connection, commands: Sequence[Command]) -> list[Iterator[Event]]:
+def _read_ranges(conn: Connection, commands: Sequence[Command]) -> list[Iterator[Event]]:
     """Read the first page of each range immediately, and the remaining pages lazily."""
-    replies = budget.call_all(link, commands, is_divisible=True)
-    return [_paginate_events(link, *pair) for pair in zip(commands, replies, strict=True)]
+    replies = budget.call_all(conn, commands, is_divisible=True)
+    return [_paginate_events(conn, *pair) for pair in zip(commands, replies, strict=True)]
 
 
-def _paginate_events(link: Connection, command: Command, reply: Reply) -> Iterator[Event]:
+def _paginate_events(conn: Connection, command: Command, reply: Reply) -> Iterator[Event]:
     command_name, key, _first, *rest = command
     while True:
         if reply is budget.REPLY_TOO_LARGE:
-            entries, has_more = ranges.read_first_page(link, command)
+            entries, has_more = ranges.read_first_page(conn, command)
             events = parse(entries)
         else:
             events = parse(check_reply(command, reply))
@@ -183,4 +183,4 @@ def _paginate_events(link: Connection, command: Command, reply: Reply) -> Iterat
         next_id = next_stream_id if command_name == "XRANGE" else previous_stream_id
         command = (command_name, key, next_id(events[-1].id), *rest)
         if reply is not budget.REPLY_TOO_LARGE:
-            (reply,) = budget.call_all(link, [command], is_divisible=True)
+            (reply,) = budget.call_all(conn, [command], is_divisible=True)

@@ -19,19 +19,19 @@ FIELDS = (b"name", b"failedReason", b"finishedOn", b"timestamp")
 
 
 def read_recent_failures(
-    link: RedisConnection, queue: Queue, limit: int, now_ms: int
+    conn: RedisConnection, queue: Queue, limit: int, now_ms: int
 ) -> Iterator[FailedJob]:
     """Yield up to `limit` failed jobs, the newest first.
 
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    limit = budget.clamp_page_size(link, limit)
+    limit = budget.clamp_page_size(conn, limit)
     (reply,) = execute_pipeline(
-        link, [("ZREVRANGE", queue.key("failed"), 0, limit - 1, "WITHSCORES")]
+        conn, [("ZREVRANGE", queue.key("failed"), 0, limit - 1, "WITHSCORES")]
     )
     scores = lists.parse_scores(reply)
-    read = partial(reader.read_fields, link, queue, names=FIELDS)
+    read = partial(reader.read_fields, conn, queue, names=FIELDS)
     for jobs in reader.read_skipping_oversized(read, [*scores]):
         yield from (_to_failed_job(job, scores[job.id], now_ms) for job in jobs if job.is_genuine)
 

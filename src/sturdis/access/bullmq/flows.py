@@ -31,7 +31,7 @@ class StuckParent(NamedTuple):
 
 
 def find_stuck_parents(
-    link: Connection, queue: Queue, parents: Sequence[bytes], *, first_page_only: bool = False
+    conn: Connection, queue: Queue, parents: Sequence[bytes], *, first_page_only: bool = False
 ) -> Iterator[StuckParent]:
     """Yield the reasons why the given parents are stuck. Unreadable children are skipped.
 
@@ -46,7 +46,7 @@ def find_stuck_parents(
                 for job, position in cursors.items()
             ]
             pairs: list[tuple[bytes, bytes]] = []
-            for job, reply in zip([*cursors], execute_pipeline(link, commands), strict=True):
+            for job, reply in zip([*cursors], execute_pipeline(conn, commands), strict=True):
                 was_first = cursors.pop(job) == b"0"
                 match reply:
                     case (b"0", ()) if was_first:
@@ -56,17 +56,17 @@ def find_stuck_parents(
                         if cursor != b"0" and not first_page_only:
                             cursors[job] = cursor
             for first in range(0, len(pairs), PAGE_SIZE):
-                yield from _diagnose_dependencies(link, queue, pairs[first : first + PAGE_SIZE])
+                yield from _diagnose_dependencies(conn, queue, pairs[first : first + PAGE_SIZE])
 
 
-def select_blocked_parents(link: Connection, queue: Queue, parents: Sequence[bytes]) -> set[bytes]:
+def select_blocked_parents(conn: Connection, queue: Queue, parents: Sequence[bytes]) -> set[bytes]:
     """Return the parents that can never run. Raises the same errors as `find_stuck_parents`."""
-    causes = find_stuck_parents(link, queue, parents)
+    causes = find_stuck_parents(conn, queue, parents)
     return {cause.parent for cause in causes if cause.kind in BLOCKING_KINDS}
 
 
 def _diagnose_dependencies(
-    link: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
+    conn: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
 ) -> Iterator[StuckParent]:
     """Check (parent id, child key) pairs, and yield those in which the parent is stuck.
 
@@ -84,7 +84,7 @@ def _diagnose_dependencies(
             ("ZSCORE", queue.key("waiting-children"), job),
         ]
     # Avoid `execute_pipeline`, because the user might lack access to a child's queue.
-    replies = iter(link.call_all(commands))
+    replies = iter(conn.call_all(commands))
     with_errors = []
     for (job, child), fields, has_error, has_result, pending, score in zip(
         pairs, replies, replies, replies, replies, replies, strict=True
@@ -100,18 +100,18 @@ def _diagnose_dependencies(
             yield StuckParent(job, child, kind)
         elif pending == 1 and has_error == 1:
             with_errors.append((job, child))
-    yield from _find_restored_failures(link, queue, with_errors)
+    yield from _find_restored_failures(conn, queue, with_errors)
 
 
 def _find_restored_failures(
-    link: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
+    conn: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
 ) -> Iterator[StuckParent]:
     """Yield children that were restored into `failed` and so have no `finishedOn`."""
     batches = [
         [*_build_failed_lookups(child), ("SISMEMBER", _dependencies_key(queue, job), child)]
         for job, child in pairs
     ]
-    replies = iter(link.call_all([*chain.from_iterable(batches)]) if batches else ())
+    replies = iter(conn.call_all([*chain.from_iterable(batches)]) if batches else ())
     for (job, child), commands in zip(pairs, batches, strict=True):
         *scores, pending = islice(replies, len(commands))
         if pending == 1 and any(isinstance(score, bytes) for score in scores):
@@ -134,12 +134,12 @@ def _dependencies_key(queue: Queue, parent: bytes) -> bytes:
     return queue.key(parent + b":dependencies")
 
 
-def count_stuck_parents(link: Connection, queue: Queue, most: int = 200) -> int:
-    """Count the stuck parents among the oldest `most`, checking up to 100 children each.
+def count_stuck_parents(conn: Connection, queue: Queue, limit: int = 200) -> int:
+    """Count the stuck parents among the oldest `limit`, checking up to 100 children each.
 
     Raises:
         RefusedError: The user lacks permission to read the parent jobs.
     """
-    (oldest,) = execute_pipeline(link, [("ZRANGE", queue.key("waiting-children"), 0, most - 1)])
-    stuck = find_stuck_parents(link, queue, as_byte_strings(oldest), first_page_only=True)
+    (oldest,) = execute_pipeline(conn, [("ZRANGE", queue.key("waiting-children"), 0, limit - 1)])
+    stuck = find_stuck_parents(conn, queue, as_byte_strings(oldest), first_page_only=True)
     return len({stuck_parent.parent for stuck_parent in stuck})

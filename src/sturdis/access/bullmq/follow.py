@@ -137,23 +137,23 @@ class EventFollower(AbstractContextManager["EventFollower"]):
     def has_messages(self) -> bool:
         """Return whether any Bull messages are pending, without sending a command."""
         with selectors.DefaultSelector() as selector:
-            for link in self.subscriptions:
-                selector.register(link, selectors.EVENT_READ)
+            for conn in self.subscriptions:
+                selector.register(conn, selectors.EVENT_READ)
             return bool(self.subscriptions and selector.select(0))
 
     @property
     def subscriptions(self) -> list[RedisConnection]:
         """The Pub/Sub connections for Bull queues."""
-        return [subscription.link for subscription in self._subscriptions.values()]
+        return [subscription.conn for subscription in self._subscriptions.values()]
 
     def read(self, masters: Masters) -> list[EventBatch]:
         """Return the new events and gaps of each queue that has any, without waiting."""
         batches = []
         self.unread = {}
         self._by_slot |= masters.is_cluster
-        for link, db, cursors in masters.group_by_location(self.cursors):
-            with keyspace.using_database(link, db):
-                batches += self._read_streams(link, [*cursors])
+        for conn, db, cursors in masters.group_by_location(self.cursors):
+            with keyspace.using_database(conn, db):
+                batches += self._read_streams(conn, [*cursors])
         self._renew_subscriptions(masters)
         published = self._read_published()
         for batch in batches:
@@ -168,10 +168,10 @@ class EventFollower(AbstractContextManager["EventFollower"]):
             by_slot[slots.get_key_slot(queue.key("events")) if self._by_slot else 0].append(queue)
         return [*by_slot.values()]
 
-    def _read_streams(self, link: RedisConnection, names: list[Queue]) -> list[EventBatch]:
+    def _read_streams(self, conn: RedisConnection, names: list[Queue]) -> list[EventBatch]:
         queues_to_read = names
-        if budget.reply_limits(link).fits_any_item:
-            new_entries = self._xread(link, self.group_by_slot(names), self.cursors, 1)
+        if budget.reply_limits(conn).fits_any_item:
+            new_entries = self._xread(conn, self.group_by_slot(names), self.cursors, 1)
             queues_to_read = [
                 queue for queue in names if queue in new_entries or queue in self._unverified
             ]
@@ -182,17 +182,17 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         limit = max(
             MIN_EVENTS_PER_QUEUE, min(events.PAGE_SIZE, MAX_EVENTS_PER_READ // len(queues_to_read))
         )
-        replies = self._xread(link, self.group_by_slot(queues_to_read), starts, limit)
+        replies = self._xread(conn, self.group_by_slot(queues_to_read), starts, limit)
         batches = []
         for queue in queues_to_read:
             if queue in self.unread:
                 continue
             try:
                 if replies.get(queue) is budget.REPLY_TOO_LARGE:
-                    batch = self._read_in_pages(link, queue, limit)
+                    batch = self._read_in_pages(conn, queue, limit)
                 else:
                     entries = parse(replies.get(queue))
-                    batch = self._build_batch(link, queue, entries)
+                    batch = self._build_batch(conn, queue, entries)
                     batch = replace(batch, has_more=len(entries) == limit)
             except ReplyTooLargeError as error:
                 self.unread[queue] = str(error)
@@ -203,7 +203,7 @@ class EventFollower(AbstractContextManager["EventFollower"]):
 
     def _xread(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         groups: list[list[Queue]],
         cursors: dict[Queue, str],
         limit: int,
@@ -211,9 +211,9 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         """Return each stream's entries after its cursor, if any, or else `REPLY_TOO_LARGE`."""
         commands = [build_xread(group, cursors, "COUNT", limit) for group in groups]
         if limit == 1:  # measuring these would take a command for each idle queue
-            replies: Sequence[Reply] = budget.send(link, commands)
+            replies: Sequence[Reply] = budget.send(conn, commands)
         else:
-            replies = budget.call_all(link, commands, is_divisible=True)
+            replies = budget.call_all(conn, commands, is_divisible=True)
         entries: dict[Queue, Reply] = {}
         one_by_one: list[list[Queue]] = []
         for group, reply in zip(groups, replies, strict=True):
@@ -237,27 +237,27 @@ class EventFollower(AbstractContextManager["EventFollower"]):
                 raise RefusedError(
                     f"the server rejected XREAD: {reply.text}", server_text=reply.text
                 )
-        return entries | self._xread(link, one_by_one, cursors, limit) if one_by_one else entries
+        return entries | self._xread(conn, one_by_one, cursors, limit) if one_by_one else entries
 
-    def _read_in_pages(self, link: RedisConnection, queue: Queue, limit: int) -> EventBatch:
+    def _read_in_pages(self, conn: RedisConnection, queue: Queue, limit: int) -> EventBatch:
         remaining = events.read_range(
-            link, queue, verb="XRANGE", first=self.cursors[queue] or "-", last="+"
+            conn, queue, verb="XRANGE", first=self.cursors[queue] or "-", last="+"
         )
         entries = events.take_batch(remaining, limit)
         has_more = next(remaining, None) is not None
-        batch = replace(self._build_batch(link, queue, entries), has_more=has_more)
+        batch = replace(self._build_batch(conn, queue, entries), has_more=has_more)
         # Unlike one XREAD, pages can miss events that are trimmed or deleted between them.
-        if batch.events and not (batch.gap or events.has_events(link, queue, entries[0].id)):
-            gap = events.read_extent(link, queue).classify_gap(entries[0].id)
+        if batch.events and not (batch.gap or events.has_events(conn, queue, entries[0].id)):
+            gap = events.read_extent(conn, queue).classify_gap(entries[0].id)
             return replace(batch, gap=gap)
         return batch
 
-    def _build_batch(self, link: RedisConnection, queue: Queue, entries: list[Event]) -> EventBatch:
+    def _build_batch(self, conn: RedisConnection, queue: Queue, entries: list[Event]) -> EventBatch:
         cursor = self.cursors[queue]
         self.emptied.discard(queue)
         if entries and entries[0].id == cursor:
             return EventBatch(queue, entries[1:], cursor=entries[-1].id)
-        extent = events.read_extent(link, queue)
+        extent = events.read_extent(conn, queue)
         gap = extent.classify_gap(cursor)
         if extent.last and not (entries or extent.first):  # all events were trimmed
             self.emptied.add(queue)
@@ -265,21 +265,21 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         if not (entries or cursor):
             return EventBatch(queue, ())
         if entries:
-            is_whole = not cursor and (gap == "reset" or _is_too_short_to_trim(link, queue, extent))
+            is_whole = not cursor and (gap == "reset" or _is_too_short_to_trim(conn, queue, extent))
             return EventBatch(queue, entries, "" if is_whole else gap, entries[-1].id)
         if gap != "rollback":
             return EventBatch(queue, (), gap)
-        return EventBatch(queue, (), gap, events.read_last_id(link, queue, cursor))
+        return EventBatch(queue, (), gap, events.read_last_id(conn, queue, cursor))
 
     def _renew_subscriptions(self, masters: Masters) -> None:
         for queue, address in self._bull_queues.items():
             if queue in self.refused:
                 continue
-            if not can_subscribe(link := masters.get_connection(queue)):
+            if not can_subscribe(conn := masters.get_connection(queue)):
                 self.unread[queue] = str(ReplyTooLargeError(("PSUBSCRIBE", queue.key("*"))))
-                self._unsubscribe(str(link.address))
-            elif address != str(link.address):
-                self._subscribe(queue, link)
+                self._unsubscribe(str(conn.address))
+            elif address != str(conn.address):
+                self._subscribe(queue, conn)
 
     def _read_published(self) -> list[EventBatch]:
         received: dict[Queue, list[Event]] = defaultdict(list)
@@ -299,14 +299,14 @@ class EventFollower(AbstractContextManager["EventFollower"]):
                 batches.append(EventBatch(queue, received[queue]))
         return batches
 
-    def _subscribe(self, queue: Queue, link: RedisConnection) -> None:
-        address = str(link.address)
+    def _subscribe(self, queue: Queue, conn: RedisConnection) -> None:
+        address = str(conn.address)
         if self._bull_queues[queue] is not None:  # its master has changed
             self._interrupted.add(queue)
         try:
             if address not in self._subscriptions:
                 self._subscriptions[address] = Subscription(
-                    RedisConnection(link.address), self._executions
+                    RedisConnection(conn.address), self._executions
                 )
             self._subscriptions[address].add(queue)
         except TargetError:
@@ -323,19 +323,19 @@ class EventFollower(AbstractContextManager["EventFollower"]):
 
     def _unsubscribe(self, address: str) -> None:
         if subscription := self._subscriptions.pop(address, None):
-            subscription.link.close()
+            subscription.conn.close()
         for queue in self._bull_queues:
             if self._bull_queues[queue] == address:
                 self._bull_queues[queue] = None
                 self._interrupted.add(queue)
 
 
-def _is_too_short_to_trim(link: RedisConnection, queue: Queue, extent: events.StreamExtent) -> bool:
+def _is_too_short_to_trim(conn: RedisConnection, queue: Queue, extent: events.StreamExtent) -> bool:
     """Return whether a stream is below its length limit, on servers without `entries-added`."""
     if extent.added is not None:
         return False
     reads = [("XLEN", queue.key("events")), ("HGET", queue.key("meta"), "opts.maxLenEvents")]
-    length, limit = map(as_int, execute_pipeline(link, reads))
+    length, limit = map(as_int, execute_pipeline(conn, reads))
     return length < limit
 
 
@@ -347,21 +347,21 @@ def build_xread(
     return ("XREAD", *options, "STREAMS", *streams, *(cursors[queue] or "0-0" for queue in names))
 
 
-def can_subscribe(link: RedisConnection) -> bool:
+def can_subscribe(conn: RedisConnection) -> bool:
     """Return whether the server has enough free memory for Bull messages of unknown size."""
-    return budget.reply_limits(link).item >= PUBSUB_RESERVE_BYTES
+    return budget.reply_limits(conn).item >= PUBSUB_RESERVE_BYTES
 
 
-def find_shared_channels(link: RedisConnection, queues: Sequence[Queue]) -> set[Queue]:
+def find_shared_channels(conn: RedisConnection, queues: Sequence[Queue]) -> set[Queue]:
     """Return the Bull queues whose name is also used in another database.
 
     Pub/Sub ignores databases, so the events of such queues cannot be told apart.
     """
     shared: set[Queue] = set()
-    for db in keyspace.list_databases(link) if queues else ():
+    for db in keyspace.list_databases(conn) if queues else ():
         if others := [queue for queue in queues if queue.db != db]:
-            with suppress(RefusedError), keyspace.using_database(link, db):
-                counters = execute_pipeline(link, [("EXISTS", queue.key("id")) for queue in others])
+            with suppress(RefusedError), keyspace.using_database(conn, db):
+                counters = execute_pipeline(conn, [("EXISTS", queue.key("id")) for queue in others])
                 shared.update(compress(others, counters))
     return shared
 
@@ -375,8 +375,8 @@ class Subscription:
             job. A backup omits this, since it needs the job's state in Redis.
     """
 
-    def __init__(self, link: RedisConnection, executions: ExecutionsByQueue | None = None) -> None:
-        self.link = link
+    def __init__(self, conn: RedisConnection, executions: ExecutionsByQueue | None = None) -> None:
+        self.conn = conn
         self._executions = executions
         self._queues: dict[bytes, list[Queue]] = defaultdict(list)
         """The queues by channel pattern. Same-named queues in several databases share one."""
@@ -388,8 +388,8 @@ class Subscription:
         pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", queue.key(b"")) + b"*"
         if queue in self._queues[pattern]:
             return
-        self.link.send(("PSUBSCRIBE", pattern))
-        while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
+        self.conn.send(("PSUBSCRIBE", pattern))
+        while isinstance(reply := self.conn.receive(), tuple) and reply[0] == b"pmessage":
             self._pending_messages.append(reply)
         if isinstance(reply, ErrorReply):
             raise RefusedError(
@@ -401,8 +401,8 @@ class Subscription:
         """Yield the events published so far, each with its queue."""
         messages = self._pending_messages
         self._pending_messages = []
-        self.link.send(("PING",))  # its reply follows all earlier messages
-        while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
+        self.conn.send(("PING",))  # its reply follows all earlier messages
+        while isinstance(reply := self.conn.receive(), tuple) and reply[0] == b"pmessage":
             messages.append(reply)
         for message in messages:
             match message:

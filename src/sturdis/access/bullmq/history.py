@@ -24,23 +24,23 @@ HISTORY_TTL_SECONDS = 30 * 86_400
 RestoreStage = Literal["begun", "ended"]
 
 
-def require_readable(link: RedisConnection, queue: Queue) -> None:
+def require_readable(conn: RedisConnection, queue: Queue) -> None:
     """Check that the record's format is supported before a script accesses it.
 
     Args:
-        link: The connection, with the queue's database selected.
+        conn: The connection, with the queue's database selected.
         queue: The queue.
 
     Raises:
         FormatError: `format.newer`.
     """
-    match link.call("HMGET", queue.key(HISTORY_KEY), "format"):  # the script reports a refusal
+    match conn.call("HMGET", queue.key(HISTORY_KEY), "format"):  # the script reports a refusal
         case (bytes(version),) if version.isdigit():
             formats.require_known(f"the record of removed jobs {queue}:{HISTORY_KEY}", int(version))
 
 
 def read_restore_markers(
-    link: RedisConnection, queue: Queue, file: str, *, with_staged: bool = False
+    conn: RedisConnection, queue: Queue, file: str, *, with_staged: bool = False
 ) -> dict[bytes, bytes]:
     """Return the markers written by restoring `file`. Select the queue's database first.
 
@@ -50,7 +50,7 @@ def read_restore_markers(
     Raises:
         RefusedError: The user lacks permission to read the history key.
     """
-    fields = {to_bytes(name): to_bytes(value) for name, value in _read_fields(link, queue)}
+    fields = {to_bytes(name): to_bytes(value) for name, value in _read_fields(conn, queue)}
     suffix = b"@" + to_bytes(file)
 
     def is_staged(value: bytes) -> bool:
@@ -64,10 +64,10 @@ def read_restore_markers(
     }
 
 
-def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[bytes]]:
+def read_staged_marks(conn: RedisConnection, queue: Queue) -> dict[bytes, list[bytes]]:
     """Return the marks of jobs that a restore may not have listed yet, by `ID@TIMESTAMP`."""
     marks: dict[bytes, list[bytes]] = {}
-    for name, progress in _read_fields(link, queue):
+    for name, progress in _read_fields(conn, queue):
         if progress.startswith(("staged", "merging ")):
             mark = to_bytes(name)
             # The file ID at the end is optional, and the job may be renamed to `ID-TIMESTAMP`.
@@ -79,101 +79,101 @@ def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[b
 
 
 def read_requeued_jobs(
-    link: RedisConnection, queue: Queue, since_ms: int, until_ms: float = math.inf
+    conn: RedisConnection, queue: Queue, since_ms: int, until_ms: float = math.inf
 ) -> dict[tuple[str, str], int | None]:
     """Return the `due_ms` of each orphan that was requeued in a period, by ID and timestamp."""
-    marks = read_requeue_marks(link, queue).items()
+    marks = read_requeue_marks(conn, queue).items()
     return {job: mark.due_ms for job, mark in marks if since_ms <= mark.time_ms < until_ms}
 
 
-def read_requeue_marks(link: RedisConnection, queue: Queue) -> dict[tuple[str, str], RequeueMark]:
+def read_requeue_marks(conn: RedisConnection, queue: Queue) -> dict[tuple[str, str], RequeueMark]:
     """Return the marks of requeued orphans, by ID and timestamp."""
-    with keyspace.using_database(link, queue.db):
-        return parse_requeue_marks(_read_fields(link, queue))
+    with keyspace.using_database(conn, queue.db):
+        return parse_requeue_marks(_read_fields(conn, queue))
 
 
-def _read_fields(link: RedisConnection, queue: Queue) -> list[tuple[str, str]]:
-    (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
+def _read_fields(conn: RedisConnection, queue: Queue) -> list[tuple[str, str]]:
+    (content,) = reader.read_keys(conn, "hash", [queue.key(to_bytes(HISTORY_KEY))])
     return [*zip(content[::2], content[1::2], strict=True)]
 
 
-def record_restored_file(link: RedisConnection, queue: Queue, file: str) -> None:
+def record_restored_file(conn: RedisConnection, queue: Queue, file: str) -> None:
     """Record that a backup file was restored, since finished jobs are not marked individually.
 
     Errors are ignored, since the only consequence is that `restore` offers the file again.
     """
-    _write_field(link, queue, f"from@{file}", "backup")
+    _write_field(conn, queue, f"from@{file}", "backup")
 
 
-def _write_field(link: RedisConnection, queue: Queue, name: str, value: str) -> bool:
+def _write_field(conn: RedisConnection, queue: Queue, name: str, value: str) -> bool:
     """Set a field and renew the record's expiry. Return False if the server refuses the field."""
     key = queue.key(HISTORY_KEY)
-    replies = link.call_all([("HSET", key, name, value), ("EXPIRE", key, HISTORY_TTL_SECONDS)])
+    replies = conn.call_all([("HSET", key, name, value), ("EXPIRE", key, HISTORY_TTL_SECONDS)])
     return isinstance(replies[0], int)
 
 
 def record_restore_stage(
-    link: RedisConnection, queue: Queue, token: str, stage: RestoreStage
+    conn: RedisConnection, queue: Queue, token: str, stage: RestoreStage
 ) -> bool:
     """Record that a restore has begun or ended. Return False if the server refuses that."""
-    with keyspace.using_database(link, queue.db):
-        return _write_field(link, queue, f"restore@{token}", stage)
+    with keyspace.using_database(conn, queue.db):
+        return _write_field(conn, queue, f"restore@{token}", stage)
 
 
-def read_restore_stage(link: RedisConnection, queue: Queue, token: str) -> RestoreStage | None:
+def read_restore_stage(conn: RedisConnection, queue: Queue, token: str) -> RestoreStage | None:
     """Return the stage up to which the server has a restore's markers, or None if it has none.
 
     Raises like `read_restore_markers`.
     """
-    with keyspace.using_database(link, queue.db):
-        (stage,) = execute_pipeline(link, [("HGET", queue.key(HISTORY_KEY), f"restore@{token}")])
+    with keyspace.using_database(conn, queue.db):
+        (stage,) = execute_pipeline(conn, [("HGET", queue.key(HISTORY_KEY), f"restore@{token}")])
     if stage is None:
         return None
     return "ended" if stage == b"ended" else "begun"
 
 
 def record_replaced_jobs(
-    link: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]]
+    conn: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]]
 ) -> None:
     """Mark lost jobs, given as (ID, timestamp, file), as replaced by newer jobs.
 
     Raises:
         RefusedError: The user lacks permission to write the history key.
     """
-    _write_marks(link, queue, jobs, "HSET", "replaced")
+    _write_marks(conn, queue, jobs, "HSET", "replaced")
 
 
 def record_skipped_jobs(
-    link: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]]
+    conn: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]]
 ) -> None:
     """Like `record_replaced_jobs`, but the jobs stay lost, and keep any marker that they have."""
-    _write_marks(link, queue, jobs, "HSETNX", "skipped")
+    _write_marks(conn, queue, jobs, "HSETNX", "skipped")
 
 
 def _write_marks(
-    link: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]], verb: str, value: str
+    conn: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]], verb: str, value: str
 ) -> None:
     key = queue.key(HISTORY_KEY)
     if marks := [(verb, key, to_bytes("@".join(job)), value) for job in jobs]:
-        with keyspace.using_database(link, queue.db):
-            execute_pipeline(link, [*marks, ("EXPIRE", key, HISTORY_TTL_SECONDS)])
+        with keyspace.using_database(conn, queue.db):
+            execute_pipeline(conn, [*marks, ("EXPIRE", key, HISTORY_TTL_SECONDS)])
 
 
-def is_file_restored(link: RedisConnection, queue: Queue, file: str) -> bool:
+def is_file_restored(conn: RedisConnection, queue: Queue, file: str) -> bool:
     """Return whether a file is recorded as restored. Raises like `read_restore_markers`."""
-    return _has_field(link, queue, f"from@{file}")
+    return _has_field(conn, queue, f"from@{file}")
 
 
-def record_obliterate(link: RedisConnection, queue: Queue, file: str) -> None:
+def record_obliterate(conn: RedisConnection, queue: Queue, file: str) -> None:
     """Record that a backup file's jobs were lost in an obliterate. Errors are ignored."""
-    with keyspace.using_database(link, queue.db):
-        _write_field(link, queue, f"obliterate@{file}", "backup")
+    with keyspace.using_database(conn, queue.db):
+        _write_field(conn, queue, f"obliterate@{file}", "backup")
 
 
-def has_obliterate(link: RedisConnection, queue: Queue, file: str) -> bool:
+def has_obliterate(conn: RedisConnection, queue: Queue, file: str) -> bool:
     """Return whether `record_obliterate` was called. Raises like `read_restore_markers`."""
-    return _has_field(link, queue, f"obliterate@{file}")
+    return _has_field(conn, queue, f"obliterate@{file}")
 
 
-def _has_field(link: RedisConnection, queue: Queue, name: str) -> bool:
-    return execute_pipeline(link, [("HEXISTS", queue.key(HISTORY_KEY), name)]) == [1]
+def _has_field(conn: RedisConnection, queue: Queue, name: str) -> bool:
+    return execute_pipeline(conn, [("HEXISTS", queue.key(HISTORY_KEY), name)]) == [1]

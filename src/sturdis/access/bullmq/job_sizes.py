@@ -25,7 +25,7 @@ LOGS_FIELD = "logs"
 
 
 def measure_jobs(
-    link: RedisConnection, snapshots: Sequence[QueueSnapshot]
+    conn: RedisConnection, snapshots: Sequence[QueueSnapshot]
 ) -> dict[Queue, JobSizes]:
     """Measure jobs from every state of queues in the selected database. Skip empty queues.
 
@@ -33,7 +33,7 @@ def measure_jobs(
         RefusedError: The user lacks permission to read a queue.
     """
     fields_by_queue: dict[Queue, list[FieldSize]] = {}
-    for queue, field in _measure_fields(link, _sample_jobs(link, snapshots)):
+    for queue, field in _measure_fields(conn, _sample_jobs(conn, snapshots)):
         if field.size:
             fields_by_queue.setdefault(queue, []).append(field)
     return {
@@ -59,23 +59,23 @@ def plan_ranges(counts: Sequence[int], limit: int) -> Iterator[tuple[int, range]
 
 
 def _sample_jobs(
-    link: RedisConnection, snapshots: Sequence[QueueSnapshot]
+    conn: RedisConnection, snapshots: Sequence[QueueSnapshot]
 ) -> list[tuple[Queue, bytes]]:
     states = [(snapshot, state) for snapshot in snapshots for state in STATES]
     counts = [snapshot.counts.get(state.name, 0) for snapshot, state in states]
-    limit = providers.sample_size(link.address, MAX_JOBS_MEASURED)
+    limit = providers.sample_size(conn.address, MAX_JOBS_MEASURED)
     reads: dict[Command, Queue] = {}
     for index, positions in plan_ranges(counts, limit):
         snapshot, state = states[index]
         name = "LRANGE" if state.count == "LLEN" else "ZRANGE"
         reads[name, snapshot.queue.key(state.part), positions[0], positions[-1]] = snapshot.queue
-    pages = zip(reads.values(), execute_pipeline(link, reads), strict=True)
+    pages = zip(reads.values(), execute_pipeline(conn, reads), strict=True)
     # A job that moves between two reads is listed twice.
     return [*dict.fromkeys((queue, job) for queue, page in pages for job in as_byte_strings(page))]
 
 
 def _measure_fields(
-    link: RedisConnection, jobs: Sequence[tuple[Queue, bytes]]
+    conn: RedisConnection, jobs: Sequence[tuple[Queue, bytes]]
 ) -> Iterator[tuple[Queue, FieldSize]]:
     batches = (
         [
@@ -84,15 +84,15 @@ def _measure_fields(
         ]
         for queue, job in jobs
     )
-    lengths = map(as_int, chain.from_iterable(read_batches(link, batches)))
+    lengths = map(as_int, chain.from_iterable(read_batches(conn, batches)))
     log_reads: dict[Command, tuple[Queue, bytes]] = {}
     for queue, job in jobs:
         for field in budget.LONG_FIELDS:
             yield queue, FieldSize(next(lengths), as_text(field), as_text(job))
-        if next(lengths) and budget.get_budget(link).has_usage:
+        if next(lengths) and budget.get_budget(conn).has_usage:
             log_reads["MEMORY", "USAGE", queue.key(job + b":logs"), "SAMPLES", 0] = queue, job
     with suppress(RefusedError):  # the only other way to measure logs is to read them
-        log_sizes = execute_pipeline(link, log_reads)
+        log_sizes = execute_pipeline(conn, log_reads)
         for (queue, job), size in zip(log_reads.values(), log_sizes, strict=True):
             yield queue, FieldSize(as_int(size), LOGS_FIELD, as_text(job))
 

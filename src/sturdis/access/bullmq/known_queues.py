@@ -65,7 +65,7 @@ class NodeQueueCache:
         self.shares: Sequence[MemoryShare] | Unavailable = ()
 
     def quick_scan(
-        self, link: RedisConnection, sizes: Mapping[int | None, int], late_ms: int
+        self, conn: RedisConnection, sizes: Mapping[int | None, int], late_ms: int
     ) -> tuple[FoundQueues, ...]:
         """Re-read the known queues and scan a slice of the keys for new ones.
 
@@ -77,25 +77,25 @@ class NodeQueueCache:
         self._quick_scan_count += 1
         # In a Redis Cluster a worker may be connected to a node that does not have its queue.
         should_list_workers = max(sizes.values()) > 2 * SCAN_SLICE_SIZE and not self._is_node
-        workers = queues.list_worker_connections(link) if should_list_workers else []
+        workers = queues.list_worker_connections(conn) if should_list_workers else []
         databases = []
         for db, size in sizes.items():
             cache = self._databases.setdefault(db, _Database())
             if self._quick_scan_count % RECHECK_AFTER_SCANS == 0:
                 cache.rejected.clear()
-            number = link.db if db is None else db
+            number = conn.db if db is None else db
             worker_queues = (
                 bullmq.queues_from_client_name(worker.name, db)
                 for worker in workers
                 if worker.db == number
             )
-            with using_database(link, db):
+            with using_database(conn, db):
                 candidates = _scan_next_slice(
-                    link, db, cache, step=QUICK_SCAN_COUNT, keys_walked=2 * SCAN_SLICE_SIZE
+                    conn, db, cache, step=QUICK_SCAN_COUNT, keys_walked=2 * SCAN_SLICE_SIZE
                 ).union(*worker_queues)
                 new = candidates - cache.queues - cache.rejected
-                snapshots = self._snapshot_reader.read_snapshots(link, [*cache.queues], late_ms)
-                snapshots += queues.snapshot_queues(link, [*new], late_ms=late_ms)
+                snapshots = self._snapshot_reader.read_snapshots(conn, [*cache.queues], late_ms)
+                snapshots += queues.snapshot_queues(conn, [*new], late_ms=late_ms)
             cache.queues = {snapshot.queue for snapshot in snapshots}
             cache.rejected |= new - cache.queues
             snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
@@ -116,7 +116,7 @@ class NodeQueueCache:
         return not self._databases
 
     def extend(
-        self, link: RedisConnection, db: int | None, found: QueueCandidates
+        self, conn: RedisConnection, db: int | None, found: QueueCandidates
     ) -> QueueCandidates:
         """Add the cached queues, and those in the next SCAN slice, to a partial search result.
 
@@ -127,8 +127,8 @@ class NodeQueueCache:
         if found.searched >= found.total:
             cache.is_searched = True
             return found
-        with using_database(link, db):
-            extra_queues = cache.queues | _scan_next_slice(link, db, cache)
+        with using_database(conn, db):
+            extra_queues = cache.queues | _scan_next_slice(conn, db, cache)
         return found._replace(
             names=tuple(
                 sorted(
@@ -147,7 +147,7 @@ class NodeQueueCache:
 
 
 def _scan_next_slice(
-    link: RedisConnection,
+    conn: RedisConnection,
     db: int | None,
     cache: _Database,
     step: int = DEFAULT_SCAN_COUNT,
@@ -156,7 +156,7 @@ def _scan_next_slice(
     names: set[Queue] = set()
     for _step in range(keys_walked // step):
         (reply,) = execute_pipeline(
-            link, [("SCAN", cache.cursor, "MATCH", bullmq.QUEUE_SCAN_PATTERN, "COUNT", step)]
+            conn, [("SCAN", cache.cursor, "MATCH", bullmq.QUEUE_SCAN_PATTERN, "COUNT", step)]
         )
         match reply:
             case (bytes() as cursor, keys):
@@ -197,11 +197,11 @@ class KnownQueues:
                 node.takes_many_settings = True
                 node.neighbours.clear()
 
-    def get_node_cache(self, link: RedisConnection) -> NodeQueueCache:
+    def get_node_cache(self, conn: RedisConnection) -> NodeQueueCache:
         """Return the cache for one master. Outside a cluster, it survives a change of address."""
-        address = str(link.address)
+        address = str(conn.address)
         if address not in self._by_address:
-            fields = info(link, "cluster")
+            fields = info(conn, "cluster")
             is_node = not isinstance(fields, Unavailable) and fields.get("cluster_enabled") == "1"
             node = self._nodes.setdefault(
                 address if is_node else "", NodeQueueCache(is_node=is_node)

@@ -39,7 +39,7 @@ WINDOW_OVERLAP = 32
 
 
 def iter_job_positions(
-    link: RedisConnection, queue: Queue, state: str, at_once: int
+    conn: RedisConnection, queue: Queue, state: str, at_once: int
 ) -> Iterator[Mapping[bytes, bytes]]:
     """Yield pages that map a state's job IDs to their positions. An ID may appear twice.
 
@@ -55,15 +55,15 @@ def iter_job_positions(
         cursor = b"0"
         while True:
             (step,) = execute_pipeline(
-                link, [("ZSCAN", key, cursor, "COUNT", budget.clamp_page_size(link, at_once))]
+                conn, [("ZSCAN", key, cursor, "COUNT", budget.clamp_page_size(conn, at_once))]
             )
             cursor, entries = step if isinstance(step, tuple) else (b"0", ())
             yield parse_scores(entries)
             if cursor == b"0":
                 return
     for _walk in range(MAX_SCAN_ATTEMPTS):
-        walk = ListScanner(link, key)
-        pairs = pairwise(_iter_job_ids(link, queue, walk))
+        walk = ListScanner(conn, key)
+        pairs = pairwise(_iter_job_ids(conn, queue, walk))
         while page := dict(islice(pairs, at_once)):
             yield page
         if walk.is_complete:
@@ -76,7 +76,7 @@ def iter_job_positions(
     )
 
 
-def strip_markers(link: RedisConnection, queue: Queue, entries: Sequence[bytes]) -> list[bytes]:
+def strip_markers(conn: RedisConnection, queue: Queue, entries: Sequence[bytes]) -> list[bytes]:
     """Filter out BullMQ marker entries, keeping any entry that has a job hash.
 
     Raises:
@@ -85,15 +85,15 @@ def strip_markers(link: RedisConnection, queue: Queue, entries: Sequence[bytes])
     candidates = [entry for entry in entries if is_marker(entry)]
     if not candidates:
         return list(entries)
-    replies = execute_pipeline(link, [("EXISTS", queue.key(entry)) for entry in candidates])
+    replies = execute_pipeline(conn, [("EXISTS", queue.key(entry)) for entry in candidates])
     markers = {entry for entry, exists in zip(candidates, replies, strict=True) if exists != 1}
     return [entry for entry in entries if entry not in markers]
 
 
-def _iter_job_ids(link: RedisConnection, queue: Queue, walk: "ListScanner") -> Iterator[bytes]:
+def _iter_job_ids(conn: RedisConnection, queue: Queue, walk: "ListScanner") -> Iterator[bytes]:
     """Yield a list's job IDs, followed by an empty ID that marks the tail."""
     for page in walk:
-        yield from strip_markers(link, queue, page)
+        yield from strip_markers(conn, queue, page)
     if walk.is_complete:
         yield b""
 
@@ -122,10 +122,10 @@ class ListScanner:
     page.
     """
 
-    def __init__(self, link: RedisConnection, key: str, page: int = PAGE_SIZE) -> None:
-        self._link = link
+    def __init__(self, conn: RedisConnection, key: str, page: int = PAGE_SIZE) -> None:
+        self._conn = conn
         self._key = key
-        self._page = budget.clamp_page_size(link, page)
+        self._page = budget.clamp_page_size(conn, page)
         self.is_complete = False
         """Whether the scan reached the tail. False if the list was renamed or emptied."""
 
@@ -166,7 +166,7 @@ class ListScanner:
 
     def _read(self, previous: Sequence[bytes], start: int) -> _Page:
         (reply,) = execute_pipeline(
-            self._link, [("LRANGE", self._key, start, start + self._page + PAGE_OVERLAP - 1)]
+            self._conn, [("LRANGE", self._key, start, start + self._page + PAGE_OVERLAP - 1)]
         )
         entries = as_byte_strings(reply)
         # A damaged list can have an ID twice, so prefer the whole overlap to a single ID.
@@ -185,8 +185,8 @@ class ListCursor:
     could skip entries. A window (one LRANGE) is only used if it begins with an entry seen before.
     """
 
-    def __init__(self, link: RedisConnection, key: str) -> None:
-        self._link = link
+    def __init__(self, conn: RedisConnection, key: str) -> None:
+        self._conn = conn
         self._key = key
         self._start = 0
         self._window: list[bytes] = []
@@ -195,8 +195,8 @@ class ListCursor:
         self._passed: deque[bytes] = deque(maxlen=4 * MAX_WINDOW_SIZE)
         self.is_at_end = False
 
-    def read(self, wanted: Container[bytes], most: int) -> dict[bytes, int]:
-        """Peek at the next entries in `wanted`, returning up to `most` with their offsets.
+    def read(self, wanted: Container[bytes], limit: int) -> dict[bytes, int]:
+        """Peek at the next entries in `wanted`, returning up to `limit` with their offsets.
 
         Raises:
             RefusedError: The user lacks permission to read the list.
@@ -206,16 +206,16 @@ class ListCursor:
             start = max(0, self._offset - overlap)
             size = min(MAX_WINDOW_SIZE, self._size + overlap)
             (reply,) = execute_pipeline(
-                self._link, [("LRANGE", self._key, -start - size, -start - 1)]
+                self._conn, [("LRANGE", self._key, -start - size, -start - 1)]
             )
             window = [*reversed(as_byte_strings(reply))]
             if not start or (window and window[0] in reversed(self._passed)):
                 break
             self._offset, overlap = start, min(2 * overlap, MAX_WINDOW_SIZE // 2)
-        matches = [*islice((index for index, entry in enumerate(window) if entry in wanted), most)]
-        self.is_at_end = len(window) < size and len(matches) < most
+        matches = [*islice((index for index, entry in enumerate(window) if entry in wanted), limit)]
+        self.is_at_end = len(window) < size and len(matches) < limit
         self._start = start
-        self._window = window[: matches[-1] + 1] if len(matches) == most else window
+        self._window = window[: matches[-1] + 1] if len(matches) == limit else window
         self._size = max(MIN_WINDOW_SIZE, len(self._window) * 5 // 4)
         return {window[index]: start + index for index in matches}
 
@@ -233,9 +233,9 @@ class ListWatcher:
     """
 
     def __init__(
-        self, link: RedisConnection, keys: Sequence[str], wanted: Container[object]
+        self, conn: RedisConnection, keys: Sequence[str], wanted: Container[object]
     ) -> None:
-        self._link = link
+        self._conn = conn
         self._wanted = wanted
         self._ends: dict[tuple[str, bool], set[bytes]] = {
             (key, is_head): set() for key in keys for is_head in (True, False)
@@ -259,7 +259,7 @@ class ListWatcher:
         start = 0
         while True:
             span = (start, start + size - 1) if is_head else (-start - size, -start - 1)
-            entries = as_byte_strings(execute_pipeline(self._link, [("LRANGE", key, *span)])[0])
+            entries = as_byte_strings(execute_pipeline(self._conn, [("LRANGE", key, *span)])[0])
             yield entries if is_head else entries[::-1]
             if len(entries) < size:
                 return

@@ -19,23 +19,23 @@ IN_PLACE_PAUSE_VERSION = dialects.FIRST_RELEASES["pause_in_place"][0]
 """The first BullMQ major version that keeps a paused queue's jobs in `wait`."""
 
 
-def pause(link: RedisConnection, queue: Queue, release: int, note: PauseRecord) -> bool:
+def pause(conn: RedisConnection, queue: Queue, release: int, note: PauseRecord) -> bool:
     """Stop workers from fetching new jobs. Return False if the queue was already paused.
 
     Raises:
         TargetError: `target.not_allowed` if the server rejects the command.
         FormatError: `format.newer` if a newer Sturdis wrote the queue's pause note.
     """
-    return _run_pause_script(link, queue, release, encode_note(note))
+    return _run_pause_script(conn, queue, release, encode_note(note))
 
 
-def resume(link: RedisConnection, queue: Queue, release: int) -> bool:
+def resume(conn: RedisConnection, queue: Queue, release: int) -> bool:
     """Let workers fetch jobs again; return False if the queue was not paused.
 
     Raises:
         SturdisError: Same as `pause`.
     """
-    return _run_pause_script(link, queue, release)
+    return _run_pause_script(conn, queue, release)
 
 
 def is_paused_by_restore(queue: QueueSnapshot) -> bool:
@@ -48,15 +48,15 @@ def is_paused_by_restore(queue: QueueSnapshot) -> bool:
     return note.by_restore
 
 
-def may_be_n8n(link: RedisConnection, queue: QueueSnapshot) -> bool:
+def may_be_n8n(conn: RedisConnection, queue: QueueSnapshot) -> bool:
     """Return whether a queue of the selected database has n8n's name, and only its jobs."""
     name = queue.queue
     if not (queue.is_bull and n8n.is_queue_name(name.name)):
         return False
     reads = [("LRANGE", name.key(state), 0, 0) for state in ("wait", "paused", "active")]
-    replies = execute_pipeline(link, [*reads, ("ZRANGE", name.key("delayed"), 0, 0)])
+    replies = execute_pipeline(conn, [*reads, ("ZRANGE", name.key("delayed"), 0, 0)])
     jobs = (job for reply in replies for job in as_byte_strings(reply))
-    payloads = execute_pipeline(link, [("HGET", name.key(job), "data") for job in jobs])
+    payloads = execute_pipeline(conn, [("HGET", name.key(job), "data") for job in jobs])
     return all(isinstance(data, bytes) and n8n.is_job(data) for data in payloads)
 
 
@@ -88,13 +88,13 @@ def encode_note(note: PauseRecord) -> bytes:
     )
 
 
-def _run_pause_script(link: RedisConnection, queue: Queue, release: int, *note: bytes) -> bool:
-    match link.call("HMGET", queue.key("meta"), PAUSE_FIELD):  # the script reports a refusal
+def _run_pause_script(conn: RedisConnection, queue: Queue, release: int, *note: bytes) -> bool:
+    match conn.call("HMGET", queue.key("meta"), PAUSE_FIELD):  # the script reports a refusal
         case (bytes(stored),):
             formats.require_readable(f"the pause note of {queue}", stored)
-    reply = scripts.run(link, "pause", queue, release, PAUSE_FIELD, *note)
+    reply = scripts.run(conn, "pause", queue, release, PAUSE_FIELD, *note)
     if isinstance(reply, ErrorReply):
         raise scripts.script_rejected_error(
-            link, f"{'pause' if note else 'resume'} {queue}", queue, reply
+            conn, f"{'pause' if note else 'resume'} {queue}", queue, reply
         )
     return reply == 1

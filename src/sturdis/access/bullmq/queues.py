@@ -87,7 +87,7 @@ class FoundQueues(Struct, frozen=True):
         ]
 
 
-def scan_queue_names(link: Connection, db: int | None = None) -> Iterator[set[Queue]]:
+def scan_queue_names(conn: Connection, db: int | None = None) -> Iterator[set[Queue]]:
     """Scan all keys and yield the candidate queues from each batch.
 
     Raises:
@@ -97,7 +97,7 @@ def scan_queue_names(link: Connection, db: int | None = None) -> Iterator[set[Qu
     cursor = b"0"
     while True:
         (step,) = execute_pipeline(
-            link,
+            conn,
             [("SCAN", cursor, "MATCH", queues.QUEUE_SCAN_PATTERN, "COUNT", DEFAULT_SCAN_COUNT)],
         )
         candidates = (queues.queue_from_key(key, db) for key in _parse_scan_keys(step))
@@ -107,29 +107,29 @@ def scan_queue_names(link: Connection, db: int | None = None) -> Iterator[set[Qu
             return
 
 
-def _list_names_blocking(link: Connection, db: int | None) -> Iterator[set[Queue]]:
-    (keys,) = execute_pipeline(link, [("KEYS", queues.QUEUE_SCAN_PATTERN)])
+def _list_names_blocking(conn: Connection, db: int | None) -> Iterator[set[Queue]]:
+    (keys,) = execute_pipeline(conn, [("KEYS", queues.QUEUE_SCAN_PATTERN)])
     candidates = (queues.queue_from_key(key, db) for key in as_byte_strings(keys))
     yield {queue for queue in candidates if queue is not None}
 
 
 def iter_queues_by_db(
-    link: RedisConnection, *, is_alone: bool = False
+    conn: RedisConnection, *, is_alone: bool = False
 ) -> Iterator[tuple[int, list[Queue]]]:
     """Select each database in turn and yield its number and candidate queues.
 
     A queue's `db` is None in database 0, regardless of the connection's own database.
 
     Args:
-        link: The connection.
+        conn: The connection.
         is_alone: Whether the server has no other clients. KEYS is then used, which blocks the
             server but takes half the time of SCAN.
     """
-    for db in list_databases(link):
-        with using_database(link, db):
-            number = link.db if db is None else db
+    for db in list_databases(conn):
+        with using_database(conn, db):
+            number = conn.db if db is None else db
             steps = _list_names_blocking if is_alone else scan_queue_names
-            candidates = {queue for step in steps(link, number or None) for queue in step}
+            candidates = {queue for step in steps(conn, number or None) for queue in step}
             yield number, sorted(candidates, key=lambda queue: queue.base)
 
 
@@ -142,7 +142,7 @@ def _parse_scan_keys(step: Reply) -> tuple[bytes, ...]:
 
 
 def snapshot_queues(
-    link: Connection,
+    conn: Connection,
     names: Sequence[Queue],
     *,
     late_ms: int = 0,
@@ -152,7 +152,7 @@ def snapshot_queues(
     """Return a snapshot of each queue, omitting names that turn out not to be queues.
 
     Args:
-        link: The connection.
+        conn: The connection.
         names: The candidate queues.
         late_ms: How long a delayed job must be overdue to count as due.
         jobs: Known job IDs by queue. An otherwise unconfirmed candidate is kept if
@@ -161,29 +161,29 @@ def snapshot_queues(
             that rules out the others cheaply, and gives the same result.
     """
     if not are_likely:
-        pairs = zip(names, _count_queue_keys(link, names), strict=True)
+        pairs = zip(names, _count_queue_keys(conn, names), strict=True)
         names = [name for name, keys in pairs if keys or jobs.get(name)]
     due_ms = time.time_ns() // 1_000_000 - late_ms
     replies = execute_batches(
-        link, (queues.build_snapshot_commands(name, due_ms) for name in names)
+        conn, (queues.build_snapshot_commands(name, due_ms) for name in names)
     )
     snapshots = list(map(queues.parse_snapshot, names, replies))
     unconfirmed = _find_unconfirmed_queues(
-        link, [snapshot for snapshot in snapshots if not snapshot.has_settings]
+        conn, [snapshot for snapshot in snapshots if not snapshot.has_settings]
     )
-    not_queues = set(unconfirmed) - _find_queues_with_jobs(link, unconfirmed, jobs)
+    not_queues = set(unconfirmed) - _find_queues_with_jobs(conn, unconfirmed, jobs)
     confirmed = [
-        _clear_stale_pause_note(link, snapshot)
+        _clear_stale_pause_note(conn, snapshot)
         for snapshot in snapshots
         if snapshot.queue not in not_queues
     ]
-    return add_next_job_timestamps(link, confirmed)
+    return add_next_job_timestamps(conn, confirmed)
 
 
-def _count_queue_keys(link: Connection, names: Sequence[Queue]) -> Sequence[Reply]:
+def _count_queue_keys(conn: Connection, names: Sequence[Queue]) -> Sequence[Reply]:
     parts = ("meta", "id", "meta-paused", "stalled-check", *(state.part for state in STATES))
     try:
-        return execute_pipeline(link, (("EXISTS", *map(name.key, parts)) for name in names))
+        return execute_pipeline(conn, (("EXISTS", *map(name.key, parts)) for name in names))
     except RefusedError as error:
         if "TRYAGAIN" not in error.server_text:
             raise
@@ -191,21 +191,21 @@ def _count_queue_keys(link: Connection, names: Sequence[Queue]) -> Sequence[Repl
 
 
 def add_next_job_timestamps(
-    link: Connection, found: Sequence[QueueSnapshot]
+    conn: Connection, found: Sequence[QueueSnapshot]
 ) -> list[QueueSnapshot]:
     """Add the creation time of each queue's next job to its snapshot."""
     first = (snapshot.queue.key(job) for snapshot in found for job in snapshot.next_jobs[:1])
-    added = iter(execute_pipeline(link, (("HGET", job, "timestamp") for job in first)))
+    added = iter(execute_pipeline(conn, (("HGET", job, "timestamp") for job in first)))
     return [
         replace(snapshot, added_ms=as_int(next(added)) or None) if snapshot.next_jobs else snapshot
         for snapshot in found
     ]
 
 
-def _find_unconfirmed_queues(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list[Queue]:
+def _find_unconfirmed_queues(conn: Connection, snapshots: Sequence[QueueSnapshot]) -> list[Queue]:
     """Return the candidates with no Bull pause flag, ID counter or stalled check."""
     checked = execute_pipeline(
-        link, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots)
+        conn, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots)
     )
     unconfirmed = []
     for snapshot, check in zip(snapshots, checked, strict=True):
@@ -216,8 +216,8 @@ def _find_unconfirmed_queues(link: Connection, snapshots: Sequence[QueueSnapshot
     return unconfirmed
 
 
-def _clear_stale_pause_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapshot:
-    if snapshot.pause_note and has_pause_ended(link, snapshot.queue, snapshot.pause_note):
+def _clear_stale_pause_note(conn: Connection, snapshot: QueueSnapshot) -> QueueSnapshot:
+    if snapshot.pause_note and has_pause_ended(conn, snapshot.queue, snapshot.pause_note):
         return replace(snapshot, paused_by="", pause_note=b"")
     return snapshot
 
@@ -227,7 +227,7 @@ EVENT_PAGE_SIZE = 500
 MAX_EVENT_PAGES = 40
 
 
-def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
+def has_pause_ended(conn: Connection, queue: Queue, note: Reply) -> bool:
     """Return whether the events show that a queue was resumed after its pause note.
 
     BullMQ's own `resume` leaves the note, which would then seem to explain a later pause.
@@ -236,7 +236,7 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
     if pause is None or not (start := pause.first_event):
         return False
     later_events = islice(
-        events.read_range(link, queue, verb="XRANGE", first=start, last="+"),
+        events.read_range(conn, queue, verb="XRANGE", first=start, last="+"),
         EVENT_PAGE_SIZE * MAX_EVENT_PAGES,
     )
     try:
@@ -246,10 +246,10 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
 
 
 def _find_queues_with_jobs(
-    link: Connection, names: Sequence[Queue], jobs: Mapping[Queue, Collection[bytes]]
+    conn: Connection, names: Sequence[Queue], jobs: Mapping[Queue, Collection[bytes]]
 ) -> set[Queue]:
     """Return the candidates that contain a job, identified by its hash fields."""
-    first_entries = execute_batches(link, (_build_state_reads(name, last=0) for name in names))
+    first_entries = execute_batches(conn, (_build_state_reads(name, last=0) for name in names))
     ids = [
         (name, job)
         for name, entries in zip(names, first_entries, strict=True)
@@ -258,7 +258,7 @@ def _find_queues_with_jobs(
             *islice(jobs.get(name, ()), MAX_JOBS_PROBED),
         )
     ]
-    hashes = execute_pipeline(link, (("HMGET", name.key(job), *JOB_FIELDS) for name, job in ids))
+    hashes = execute_pipeline(conn, (("HMGET", name.key(job), *JOB_FIELDS) for name, job in ids))
     pairs = zip(ids, hashes, strict=True)
     return {
         name for (name, _job), fields in pairs if len(as_byte_strings(fields)) == len(JOB_FIELDS)
@@ -284,9 +284,9 @@ class WorkerConnection(NamedTuple):
     library: str
 
 
-def list_worker_connections(link: Connection) -> list[WorkerConnection]:
+def list_worker_connections(conn: Connection) -> list[WorkerConnection]:
     """Return worker connections and any other named connections."""
-    (clients,) = execute_pipeline(link, [("CLIENT", "LIST")])
+    (clients,) = execute_pipeline(conn, [("CLIENT", "LIST")])
     connections = [parse_subfields(line, between=" ") for line in as_text(clients).splitlines()]
     # Python workers and some versions of Bull also set the name on their other connections.
     with_reader = {
@@ -314,9 +314,9 @@ def list_worker_connections(link: Connection) -> list[WorkerConnection]:
     ]
 
 
-def measure_events(link: Connection, found: Sequence[QueueSnapshot]) -> tuple[QueueSnapshot, ...]:
+def measure_events(conn: Connection, found: Sequence[QueueSnapshot]) -> tuple[QueueSnapshot, ...]:
     """Add each queue's event stream size to its snapshot."""
-    sizes = key_sizes(link, [snapshot.queue.key("events") for snapshot in found])
+    sizes = key_sizes(conn, [snapshot.queue.key("events") for snapshot in found])
     pairs = zip(found, sizes, strict=True)
     return tuple(replace(snapshot, events_bytes=size) for snapshot, size in pairs)
 
@@ -325,9 +325,9 @@ MEMORY_USAGE_SAMPLES = 50
 """SAMPLES for MEMORY USAGE. The default of 5 misses or overrates a single large field."""
 
 
-def measure_keys(link: Connection, keys: Sequence[bytes]) -> list[int]:
+def measure_keys(conn: Connection, keys: Sequence[bytes]) -> list[int]:
     """Return the size of each key in bytes, estimated for large keys."""
-    return key_sizes(link, keys, MEMORY_USAGE_SAMPLES)
+    return key_sizes(conn, keys, MEMORY_USAGE_SAMPLES)
 
 
 class JobIds(NamedTuple):
@@ -339,12 +339,12 @@ class JobIds(NamedTuple):
     """IDs of the jobs that have a hash."""
 
 
-def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
+def read_jobs(conn: Connection, names: Sequence[Queue]) -> list[JobIds]:
     """Return all job IDs for each queue. The queues must not change during the read."""
     hashes: dict[Queue, set[bytes]] = {name: set() for name in names}
     owners = layout.KeyOwnerIndex(names)
     prefix = common_prefix([name.base for name in names])
-    for keys in scan_batches(link, "MATCH", f"{_escape_glob(prefix)}*", "TYPE", "hash"):
+    for keys in scan_batches(conn, "MATCH", f"{_escape_glob(prefix)}*", "TYPE", "hash"):
         ambiguous = []
         for name, suffix in filter(None, map(owners.locate, keys)):
             if layout.classify(suffix).role is layout.KeyRole.JOB:
@@ -352,11 +352,11 @@ def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
             else:  # only its fields distinguish a job from a scheduler or a parent's results
                 ambiguous.append((name, suffix))
         reads = (("HMGET", name.key(suffix), *JOB_FIELDS) for name, suffix in ambiguous)
-        for (name, suffix), fields in zip(ambiguous, execute_pipeline(link, reads), strict=True):
+        for (name, suffix), fields in zip(ambiguous, execute_pipeline(conn, reads), strict=True):
             if len(as_byte_strings(fields)) == len(JOB_FIELDS):
                 hashes[name].add(suffix)
     job_ids = []
-    replies = execute_batches(link, (_build_state_reads(name, last=-1) for name in names))
+    replies = execute_batches(conn, (_build_state_reads(name, last=-1) for name in names))
     for name, entries in zip(names, replies, strict=True):
         states = {
             state.part: as_byte_strings(ids) for state, ids in zip(STATES, entries, strict=True)
@@ -364,7 +364,7 @@ def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
         with_hash = hashes[name]
         # The scan misses a partial hash whose ID has a colon.
         unmatched = sorted(set().union(*states.values()) - with_hash)
-        existing = execute_pipeline(link, (("EXISTS", name.key(job)) for job in unmatched))
+        existing = execute_pipeline(conn, (("EXISTS", name.key(job)) for job in unmatched))
         with_hash.update(job for job, exists in zip(unmatched, existing, strict=True) if exists)
         job_ids.append(JobIds(states, frozenset(with_hash)))
     return job_ids

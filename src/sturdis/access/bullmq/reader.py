@@ -104,21 +104,21 @@ _Job = TypeVar("_Job", RawJob, DecodedJob)
 
 
 def read_raw_jobs(
-    link: RedisConnection, queue: Queue, places: Mapping[bytes, bytes]
+    conn: RedisConnection, queue: Queue, places: Mapping[bytes, bytes]
 ) -> Iterator[list[RawJob]]:
     """Yield batches of existing jobs, including their extra keys.
 
     Args:
-        link: The connection.
+        conn: The connection.
         queue: The queue.
         places: A mapping from job ID to position.
 
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    for batch in _batch_by_size(link, [*places], queue.key):
-        jobs = _read_contents(link, dict.fromkeys(map(queue.key, batch), queue.key(b"")))
-        _add_expiries(link, queue, jobs)
+    for batch in _batch_by_size(conn, [*places], queue.key):
+        jobs = _read_contents(conn, dict.fromkeys(map(queue.key, batch), queue.key(b"")))
+        _add_expiries(conn, queue, jobs)
         yield [
             RawJob(
                 job.id,
@@ -131,7 +131,7 @@ def read_raw_jobs(
 
 
 def read_by_key(
-    link: RedisConnection,
+    conn: RedisConnection,
     keys: Sequence[bytes],
     bases: Mapping[bytes, bytes],
     new: Container[bytes],
@@ -143,8 +143,8 @@ def read_by_key(
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    for batch in _batch_by_size(link, keys, bytes):
-        yield _read_contents(link, {key: bases[key] for key in batch}, new=new)
+    for batch in _batch_by_size(conn, keys, bytes):
+        yield _read_contents(conn, {key: bases[key] for key in batch}, new=new)
 
 
 def read_skipping_oversized(
@@ -168,12 +168,12 @@ def read_skipping_oversized(
 
 
 def read_fields(
-    link: RedisConnection, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
+    conn: RedisConnection, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
 ) -> Iterator[list[RawJob]]:
     """Yield batches of existing jobs, without their extra keys.
 
     Args:
-        link: The connection.
+        conn: The connection.
         queue: The queue.
         ids: The job IDs.
         names: The fields to read. If empty, all fields are read.
@@ -181,10 +181,10 @@ def read_fields(
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    for batch, reply_bytes in _measure_batches(link, ids, queue.key, names):
+    for batch, reply_bytes in _measure_batches(conn, ids, queue.key, names):
         command_name = "HMGET" if names else "HGETALL"
         commands: list[Command] = [(command_name, queue.key(job), *names) for job in batch]
-        replies = map(check_reply, commands, budget.send(link, commands, reply_bytes))
+        replies = map(check_reply, commands, budget.send(conn, commands, reply_bytes))
         hashes = (_parse_fields(reply, names) for reply in replies)
         yield [RawJob(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
 
@@ -199,7 +199,7 @@ def _parse_fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
 
 
 def read_jobs(
-    link: RedisConnection, queue: Queue, ids: Sequence[bytes]
+    conn: RedisConnection, queue: Queue, ids: Sequence[bytes]
 ) -> Iterator[list[DecodedJob]]:
     """Yield batches of existing jobs and their states, in the order of `ids`.
 
@@ -208,18 +208,18 @@ def read_jobs(
     """
     batches = (
         page[start : start + BATCH_SIZE]
-        for page in _batch_by_size(link, ids, queue.key)
+        for page in _batch_by_size(conn, ids, queue.key)
         for start in range(0, len(page), BATCH_SIZE)
     )
     for batch in batches:
-        jobs, unsettled = _read_with_states(link, queue, batch)
+        jobs, unsettled = _read_with_states(conn, queue, batch)
         for _attempt in range(MAX_READ_RETRIES):
             if not unsettled:
                 break
             logger.debug("%s: retrying %d jobs that changed while read", queue, len(unsettled))
             moved = {job for job in unsettled if jobs[job].has_moved}
             reread, still_unsettled = _read_with_states(
-                link, queue, unsettled, measure=True
+                conn, queue, unsettled, measure=True
             )  # it may have grown
             for job in unsettled:
                 if job in reread:
@@ -234,13 +234,13 @@ def read_jobs(
 
 
 def _batch_by_size(
-    link: RedisConnection, ids: Sequence[bytes], key_of: Callable[[bytes], bytes]
+    conn: RedisConnection, ids: Sequence[bytes], key_of: Callable[[bytes], bytes]
 ) -> Iterator[list[bytes]]:
-    return (batch for batch, _reply_bytes in _measure_batches(link, ids, key_of))
+    return (batch for batch, _reply_bytes in _measure_batches(conn, ids, key_of))
 
 
 def _measure_batches(
-    link: RedisConnection,
+    conn: RedisConnection,
     ids: Sequence[bytes],
     key_of: Callable[[bytes], bytes],
     names: Sequence[bytes] = (),
@@ -253,8 +253,8 @@ def _measure_batches(
     for start in range(0, len(ids), PAGE_SIZE):
         page = ids[start : start + PAGE_SIZE]
         commands: list[Command] = [(command_name, key_of(job), *names) for job in page]
-        sizes = budget.estimate_reply_sizes(link, commands)
-        limits = budget.reply_limits(link)
+        sizes = budget.estimate_reply_sizes(conn, commands)
+        limits = budget.reply_limits(conn)
         for batch in reply_limits.split_by_size(sizes, min(MAX_READ_BYTES, limits.batch)):
             if sizes[batch.start] > limits.item:
                 raise ReplyTooLargeError(commands[batch.start])
@@ -273,7 +273,7 @@ class _ContentReader:
         self.commands += [(b"HGETALL", key) for key in bases]
         self.has_read_extra_keys = False
 
-    def finish(self, link: RedisConnection, replies: Sequence[Reply]) -> list[DecodedJob]:
+    def finish(self, conn: RedisConnection, replies: Sequence[Reply]) -> list[DecodedJob]:
         """Parse the replies to `commands`, read any extra keys, and return the existing jobs."""
         jobs = self._jobs
         for job, reply in zip(jobs, replies[len(self._groups) :], strict=True):
@@ -283,35 +283,35 @@ class _ContentReader:
             group for group, parts in zip(self._groups, replies, strict=False) if parts != 0
         ]
         deduplicated = [job for job in jobs if "deid" in job.fields]
-        _add_parts(link, extended)
-        _add_deduplication(link, deduplicated)
+        _add_parts(conn, extended)
+        _add_deduplication(conn, deduplicated)
         # A job that was deleted after its hash was read would seem to have no other keys.
         checked = [job.key for job in chain(*extended, deduplicated)]
         self.has_read_extra_keys = bool(checked)
         exists = dict(
-            zip(checked, execute_pipeline(link, [("EXISTS", key) for key in checked]), strict=True)
+            zip(checked, execute_pipeline(conn, [("EXISTS", key) for key in checked]), strict=True)
         )
         genuine = (job for job in jobs if "timestamp" in job.fields and job.id != b"meta")
         return [job for job in genuine if exists.get(job.key, True)]
 
 
 def _read_contents(
-    link: RedisConnection, bases: Mapping[bytes, bytes], *, new: Container[bytes] = ()
+    conn: RedisConnection, bases: Mapping[bytes, bytes], *, new: Container[bytes] = ()
 ) -> list[DecodedJob]:
     contents = _ContentReader(bases, new)
-    return contents.finish(link, execute_pipeline(link, contents.commands, measure=False))
+    return contents.finish(conn, execute_pipeline(conn, contents.commands, measure=False))
 
 
-def _try_read_in_order(link: RedisConnection, commands: Sequence[Command]) -> list[Reply] | None:
+def _try_read_in_order(conn: RedisConnection, commands: Sequence[Command]) -> list[Reply] | None:
     """Run the reads in one pipeline, or return None if they have to be sent step by step."""
-    if link in _STEPWISE_LINKS or budget.reply_limits(link).batch < 2 * MAX_READ_BYTES:
+    if conn in _STEPWISE_LINKS or budget.reply_limits(conn).batch < 2 * MAX_READ_BYTES:
         return None  # with little memory, the hashes alone may fill a batch
-    replies = budget.send(link, commands)
+    replies = budget.send(conn, commands)
     # A command that is redirected or emulated (ZMSCORE in Redis 6.0) runs after all the others.
-    if (isinstance(link, ClusterLink) and link.other_nodes) or any(
+    if (isinstance(conn, ClusterLink) and conn.other_nodes) or any(
         isinstance(reply, ErrorReply) and reply.is_command_unavailable for reply in replies
     ):
-        _STEPWISE_LINKS.add(link)
+        _STEPWISE_LINKS.add(conn)
         return None
     return [*map(check_reply, commands, replies)]
 
@@ -328,22 +328,22 @@ def _build_exists_command(jobs: Iterable[DecodedJob], parts: Iterable[str]) -> C
 
 
 def _read_with_states(
-    link: RedisConnection, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
+    conn: RedisConnection, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
 ) -> tuple[dict[bytes, DecodedJob], list[bytes]]:
     """Return the existing jobs, and the IDs of jobs whose state and fields disagree."""
     states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SORTED_SET_STATES]
     contents = _ContentReader(dict.fromkeys(map(queue.key, ids), queue.key(b"")))
-    replies = None if measure else _try_read_in_order(link, [*states, *contents.commands, *states])
+    replies = None if measure else _try_read_in_order(conn, [*states, *contents.commands, *states])
     if replies:
         scores_before, hashes = replies[: len(states)], replies[len(states) : -len(states)]
     else:
-        scores_before = execute_pipeline(link, states)
-        hashes = execute_pipeline(link, contents.commands, measure=measure)
-    jobs = {job.id: job for job in contents.finish(link, hashes)}
+        scores_before = execute_pipeline(conn, states)
+        hashes = execute_pipeline(conn, contents.commands, measure=measure)
+    jobs = {job.id: job for job in contents.finish(conn, hashes)}
     if replies and not contents.has_read_extra_keys:
         scores_after = replies[-len(states) :]
     else:
-        scores_after = execute_pipeline(link, states)
+        scores_after = execute_pipeline(conn, states)
     for state, before, after in zip(SORTED_SET_STATES, scores_before, scores_after, strict=True):
         if isinstance(before, tuple) and isinstance(after, tuple) and (any(before) or any(after)):
             for name, first, second in zip(ids, before, after, strict=True):
@@ -383,7 +383,7 @@ def to_fields(reply: Reply) -> dict[str, str]:
         return dict(zip(escaped, escaped, strict=True))
 
 
-def _add_parts(link: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) -> None:
+def _add_parts(conn: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) -> None:
     """Add logs and children to the jobs.
 
     `dependencies` is read first so that a child finishing concurrently is not missed.
@@ -391,18 +391,18 @@ def _add_parts(link: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) ->
     for names in (("dependencies",), ("logs", *layout.FINISHED_CHILD_SUFFIXES)):
         searches = [(name, group) for name in names for group in groups]
         counts = execute_pipeline(
-            link, [_build_exists_command(group, [name]) for name, group in searches]
+            conn, [_build_exists_command(group, [name]) for name, group in searches]
         )
         candidates = [(name, job) for name, group in compress(searches, counts) for job in group]
         kinds = execute_pipeline(
-            link, [("TYPE", job.key + EXTRA_KEY_SUFFIXES[name]) for name, job in candidates]
+            conn, [("TYPE", job.key + EXTRA_KEY_SUFFIXES[name]) for name, job in candidates]
         )
         owners: dict[str, list[DecodedJob]] = {name: [] for name in names}
         for (name, job), kind in zip(candidates, kinds, strict=True):
             if kind == layout.PART_TYPES[name].encode():
                 owners[name].append(job)
         for name, jobs in owners.items():
-            _add_part(link, name, jobs)
+            _add_part(conn, name, jobs)
     for job in chain(*groups):
         if children := job.parts.get("dependencies"):
             ended = {
@@ -411,21 +411,21 @@ def _add_parts(link: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) ->
             job.parts["dependencies"] = [child for child in children if child not in ended]
 
 
-def _add_part(link: RedisConnection, name: str, jobs: Sequence[DecodedJob]) -> None:
+def _add_part(conn: RedisConnection, name: str, jobs: Sequence[DecodedJob]) -> None:
     kind = layout.PART_TYPES[name]
-    contents = read_keys(link, kind, [job.key + EXTRA_KEY_SUFFIXES[name] for job in jobs])
+    contents = read_keys(conn, kind, [job.key + EXTRA_KEY_SUFFIXES[name] for job in jobs])
     for job, values in zip(jobs, contents, strict=True):
         # A hash with `opts` is another job, whose id happens to end in this suffix.
         if values and not (kind == "hash" and "opts" in values[::2]):
             job.parts[name] = values
 
 
-def _add_deduplication(link: RedisConnection, jobs: Sequence[DecodedJob]) -> None:
+def _add_deduplication(conn: RedisConnection, jobs: Sequence[DecodedJob]) -> None:
     reads = (("GET", b"de:"), ("PTTL", b"de:"), ("HGETALL", b"dn:"))
     names = [(job.base, to_bytes(job.fields["deid"])) for job in jobs]
     replies = iter(
         execute_pipeline(
-            link,
+            conn,
             (
                 (command_name, base + part + name)
                 for base, name in names
@@ -444,7 +444,7 @@ def _add_deduplication(link: RedisConnection, jobs: Sequence[DecodedJob]) -> Non
 
 
 def read_locks(
-    link: RedisConnection, ids: Mapping[Queue, Collection[str]]
+    conn: RedisConnection, ids: Mapping[Queue, Collection[str]]
 ) -> Iterator[tuple[Queue, str, str]]:
     """Yield the queue, ID and lock token of each job whose lock can be read."""
     commands: dict[Queue, Command] = {
@@ -452,14 +452,14 @@ def read_locks(
         for queue, jobs in ids.items()
         if jobs
     }
-    replies = budget.call_all(link, [*commands.values()]) if commands else ()
+    replies = budget.call_all(conn, [*commands.values()]) if commands else ()
     for queue, reply in zip(commands, replies, strict=True):
         for job, token in zip(ids[queue], as_array(reply), strict=False):
             if isinstance(token, bytes):
                 yield queue, job, to_text(token)
 
 
-def _add_expiries(link: RedisConnection, queue: Queue, jobs: Sequence[DecodedJob]) -> None:
+def _add_expiries(conn: RedisConnection, queue: Queue, jobs: Sequence[DecodedJob]) -> None:
     """Add the expiry times of job keys. BullMQ sets none, but some applications do."""
     keys = [
         (job, suffix)
@@ -469,7 +469,7 @@ def _add_expiries(link: RedisConnection, queue: Queue, jobs: Sequence[DecodedJob
             *(EXTRA_KEY_SUFFIXES[name] for name in job.parts if name in EXTRA_KEY_SUFFIXES),
         )
     ]
-    replies = execute_pipeline(link, [("PTTL", queue.key(job.id + suffix)) for job, suffix in keys])
+    replies = execute_pipeline(conn, [("PTTL", queue.key(job.id + suffix)) for job, suffix in keys])
     for (job, suffix), ttl in zip(keys, replies, strict=True):
         if expires := ttl_to_expiry_ms(ttl):
             job.parts.setdefault("expiries", []).extend((to_text(suffix), str(expires)))
@@ -480,19 +480,19 @@ def ttl_to_expiry_ms(left: Reply) -> int | None:
     return time.time_ns() // 1_000_000 + left if isinstance(left, int) and left >= 0 else None
 
 
-def read_keys(link: RedisConnection, kind: RedisType, keys: Sequence[bytes]) -> Iterator[list[str]]:
+def read_keys(conn: RedisConnection, kind: RedisType, keys: Sequence[bytes]) -> Iterator[list[str]]:
     """Yield the content of each list, set, hash or sorted set, which is read in pages."""
     for start in range(0, len(keys), PAGES_PER_PIPELINE):
         batch = keys[start : start + PAGES_PER_PIPELINE]
         commands = [_build_page_command(kind, key, 0) for key in batch]
-        replies = budget.call_all(link, commands, is_divisible=True)
+        replies = budget.call_all(conn, commands, is_divisible=True)
         for key, command, first in zip(batch, commands, replies, strict=True):
             if first is budget.REPLY_TOO_LARGE and kind in ("list", "hash"):
                 pages = (
-                    _read_large_log(link, key) if kind == "list" else _read_large_hash(link, key)
+                    _read_large_log(conn, key) if kind == "list" else _read_large_hash(conn, key)
                 )
             else:
-                pages = _iter_pages(link, kind, key, check_reply(command, first))
+                pages = _iter_pages(conn, kind, key, check_reply(command, first))
             values = [*map(to_text, chain.from_iterable(pages))]
             if kind == "set":  # the SCAN commands may return duplicates
                 values = [*dict.fromkeys(values)]
@@ -501,24 +501,24 @@ def read_keys(link: RedisConnection, kind: RedisType, keys: Sequence[bytes]) -> 
             yield values
 
 
-def _read_large_log(link: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
+def _read_large_log(conn: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
     position = 0
     has_more = True
     while has_more:
-        lines, has_more = ranges.read_first_page(link, _build_page_command("list", key, position))
+        lines, has_more = ranges.read_first_page(conn, _build_page_command("list", key, position))
         position += len(lines)
         yield as_byte_strings(lines)
 
 
-def _read_large_hash(link: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
+def _read_large_hash(conn: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
     if (
-        as_int(execute_pipeline(link, [("HLEN", key)])[0]) * budget.ENTRY_BYTES
-        > budget.reply_limits(link).item
+        as_int(execute_pipeline(conn, [("HLEN", key)])[0]) * budget.ENTRY_BYTES
+        > budget.reply_limits(conn).item
     ):
         raise ReplyTooLargeError(("HKEYS", key))
-    names = as_byte_strings(execute_pipeline(link, [("HKEYS", key)])[0])
+    names = as_byte_strings(execute_pipeline(conn, [("HKEYS", key)])[0])
     for name, value in zip(
-        names, execute_pipeline(link, [("HGET", key, name) for name in names]), strict=True
+        names, execute_pipeline(conn, [("HGET", key, name) for name in names]), strict=True
     ):
         if isinstance(value, bytes):
             yield name, value
@@ -531,7 +531,7 @@ def _build_page_command(kind: RedisType, key: bytes, cursor: int) -> Command:
 
 
 def _iter_pages(
-    link: RedisConnection, kind: RedisType, key: bytes, reply: Reply
+    conn: RedisConnection, kind: RedisType, key: bytes, reply: Reply
 ) -> Iterator[Sequence[bytes]]:
     cursor = 0
     while isinstance(reply, tuple):
@@ -544,24 +544,24 @@ def _iter_pages(
         if not cursor:
             return
         (reply,) = execute_pipeline(
-            link, [_build_page_command(kind, key, cursor)], measure=False
+            conn, [_build_page_command(kind, key, cursor)], measure=False
         )  # the whole key fits
 
 
 def scan_state_ids(
-    link: RedisConnection, queue: Queue, skipped_states: Container[str]
+    conn: RedisConnection, queue: Queue, skipped_states: Container[str]
 ) -> Iterator[Sequence[bytes]]:
     """Yield the IDs in a queue's lists and sets in pages, possibly with duplicates."""
     for state in reversed(STATES):  # follow the direction in which jobs move
         if state.name in skipped_states:
             continue
         if state.count == "LLEN":
-            yield from ListScanner(link, queue.key(state.part))
+            yield from ListScanner(conn, queue.key(state.part))
         else:
-            yield from scan_members(link, queue.key(state.part.encode()))
+            yield from scan_members(conn, queue.key(state.part.encode()))
 
 
-def scan_members(link: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
+def scan_members(conn: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
     """Yield the members of a sorted set in pages, possibly with duplicates."""
-    (first,) = execute_pipeline(link, [_build_page_command("zset", key, 0)])
-    return (page[::2] for page in _iter_pages(link, "zset", key, first))
+    (first,) = execute_pipeline(conn, [_build_page_command("zset", key, 0)])
+    return (page[::2] for page in _iter_pages(conn, "zset", key, first))

@@ -30,8 +30,8 @@ _JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data"
 class SchedulerRunHistory:
     """Lazily reads a queue's latest events to determine which scheduled jobs have started."""
 
-    def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
-        self._link = link
+    def __init__(self, conn: Connection, queue: Queue, pages: int = 2) -> None:
+        self._conn = conn
         self._queue = queue
         self._depth = pages * EVENT_PAGE_SIZE
 
@@ -40,7 +40,7 @@ class SchedulerRunHistory:
         """A map of job ID to whether it was fetched, and the oldest event time in ms."""
         fetched: dict[bytes, bool] = {}
         since_ms = math.inf
-        latest = events.read_range(self._link, self._queue, verb="XREVRANGE", first="+", last="-")
+        latest = events.read_range(self._conn, self._queue, verb="XREVRANGE", first="+", last="-")
         with suppress(RefusedError):  # `has_run` is then unknown
             for event in islice(latest, self._depth):
                 since_ms = event.time_ms
@@ -61,7 +61,7 @@ class SchedulerRunHistory:
 
 
 def read_schedulers(
-    link: Connection,
+    conn: Connection,
     queue: Queue,
     members: Sequence[bytes],
     runs: SchedulerRunHistory | None = None,
@@ -72,33 +72,33 @@ def read_schedulers(
     Raises:
         RefusedError: The user lacks permission to read the schedulers.
     """
-    if not (before := read_due_times(link, queue, members)):
+    if not (before := read_due_times(conn, queue, members)):
         return
-    runs = runs or SchedulerRunHistory(link, queue)
-    (version,) = execute_pipeline(link, [("HGET", queue.key("meta"), "version")])
+    runs = runs or SchedulerRunHistory(conn, queue)
+    (version,) = execute_pipeline(conn, [("HGET", queue.key("meta"), "version")])
     release = as_text(version).partition("bullmq:")[2]
     templates = execute_pipeline(
-        link, [("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + member)) for member in before]
+        conn, [("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + member)) for member in before]
     )
-    candidates = (finder or NextJobFinder(link, queue)).find_ids(before).values()
+    candidates = (finder or NextJobFinder(conn, queue)).find_ids(before).values()
     replies = execute_batches(
-        link, ([("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids] for ids in candidates)
+        conn, ([("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids] for ids in candidates)
     )
-    after = read_due_times(link, queue, members)
+    after = read_due_times(conn, queue, members)
     for (member, due), template, ids, fields in zip(
         before.items(), templates, candidates, replies, strict=True
     ):
         if after.get(member) == due:
             scheduler = Scheduler.from_hash(member, due, as_mapping(template), release)
             job = next(filter(None, map(to_job, ids, fields)), None)
-            if job and job.is_finished and _is_pending(link, queue, job.id):
+            if job and job.is_finished and _is_pending(conn, queue, job.id):
                 job = job.as_unfinished()
             if not (job or scheduler.stores_limit):
                 scheduler = scheduler._replace(has_run=runs.has_run(scheduler, ids))
             yield scheduler, job
 
 
-def _is_pending(link: Connection, queue: Queue, job: bytes) -> bool:
+def _is_pending(conn: Connection, queue: Queue, job: bytes) -> bool:
     """Return whether a job is delayed, prioritized, or near either end of a state's list."""
     commands: list[Command] = [
         ("ZSCORE", queue.key(part), job) for part in ("delayed", "prioritized")
@@ -108,12 +108,12 @@ def _is_pending(link: Connection, queue: Queue, job: bytes) -> bool:
             ("LPOS", queue.key(part), job, "RANK", end, "MAXLEN", LIST_SEARCH_DEPTH)
             for end in (1, -1)
         ]
-    return any(isinstance(reply, bytes | int) for reply in execute_pipeline(link, commands))
+    return any(isinstance(reply, bytes | int) for reply in execute_pipeline(conn, commands))
 
 
-def read_jobs(link: Connection, queue: Queue, ids: Sequence[bytes]) -> list[ScheduledJob]:
+def read_jobs(conn: Connection, queue: Queue, ids: Sequence[bytes]) -> list[ScheduledJob]:
     """Read the jobs with these ids, skipping missing ones."""
-    replies = execute_pipeline(link, [("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids])
+    replies = execute_pipeline(conn, [("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids])
     return [*filter(None, map(to_job, ids, replies))]
 
 
@@ -133,11 +133,11 @@ def to_job(job: bytes, reply: Reply) -> ScheduledJob | None:
     )
 
 
-def read_due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
+def read_due_times(conn: Connection, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
     """Return each scheduler's next due time as Unix time in milliseconds."""
     if not names:
         return {}
-    (scores,) = execute_pipeline(link, [("ZMSCORE", queue.key("repeat"), *names)])
+    (scores,) = execute_pipeline(conn, [("ZMSCORE", queue.key("repeat"), *names)])
     pairs = zip(names, scores if isinstance(scores, tuple) else (), strict=False)
     return {
         name: layout.parse_due_time(score)
@@ -146,15 +146,23 @@ def read_due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> di
     }
 
 
-def count_dead(link: Connection, queue: Queue, now_ms: int, most: int = 200) -> int:
-    """Count the overdue schedulers that have no next job, checking the latest `most`.
+def count_dead(conn: Connection, queue: Queue, now_ms: int, limit: int = 200) -> int:
+    """Count the overdue schedulers that have no next job, checking the latest `limit`.
 
     Raises:
         RefusedError: The user lacks permission to read the schedulers.
     """
-    overdue = ("ZREVRANGEBYSCORE", queue.key("repeat"), now_ms - GRACE_MS, "-inf", "LIMIT", 0, most)
-    (members,) = execute_pipeline(link, [overdue])
-    overdue_schedulers = read_schedulers(link, queue, as_byte_strings(members))
+    overdue = (
+        "ZREVRANGEBYSCORE",
+        queue.key("repeat"),
+        now_ms - GRACE_MS,
+        "-inf",
+        "LIMIT",
+        0,
+        limit,
+    )
+    (members,) = execute_pipeline(conn, [overdue])
+    overdue_schedulers = read_schedulers(conn, queue, as_byte_strings(members))
     return sum(
         diagnose_scheduler(scheduler, job, now_ms) is ProblemKind.SCHEDULER_DEAD
         for scheduler, job in overdue_schedulers

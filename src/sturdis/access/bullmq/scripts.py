@@ -86,7 +86,7 @@ ADVICE_BY_ERROR_CODE = {
 
 
 def run(
-    link: RedisConnection,
+    conn: RedisConnection,
     name: ScriptName,
     queue: Queue,
     release: int,
@@ -95,7 +95,7 @@ def run(
     """Run a script and return its reply, which may be an error.
 
     Args:
-        link: The connection, with the queue's database selected.
+        conn: The connection, with the queue's database selected.
         name: The script name.
         queue: The queue.
         release: The queue's BullMQ major version, 2 for Bull 3, or 0 if unknown.
@@ -106,26 +106,26 @@ def run(
     # exists, so the server rejects the script during slot migration, when it could fail halfway.
     # Dragonfly with --lock_on_hashtags also uses these keys for locking.
     keys = (queue.key("meta"), queue.key("sturdis:spare")) if extract_hash_tag(queue.base) else ()
-    if isinstance(link, ClusterLink) and not keys:
+    if isinstance(conn, ClusterLink) and not keys:
         raise _missing_hash_tag_error(queue)
     script_arguments = (queue.key(""), release, *arguments)
-    reply = _evaluate(link, script, len(keys), *keys, *script_arguments)
+    reply = _evaluate(conn, script, len(keys), *keys, *script_arguments)
     if isinstance(reply, ErrorReply) and reply.requires_key:
-        reply = _evaluate(link, script, 1, queue.key("meta"), *script_arguments)
+        reply = _evaluate(conn, script, 1, queue.key("meta"), *script_arguments)
     return reply
 
 
-def _evaluate(link: RedisConnection, script: bytes, *rest: str | bytes | int) -> Reply:
-    reply = link.call("EVALSHA", hashlib.sha1(script, usedforsecurity=False).hexdigest(), *rest)
+def _evaluate(conn: RedisConnection, script: bytes, *rest: str | bytes | int) -> Reply:
+    reply = conn.call("EVALSHA", hashlib.sha1(script, usedforsecurity=False).hexdigest(), *rest)
     if isinstance(reply, ErrorReply) and (
         reply.is_command_unavailable or reply.text.startswith("NOSCRIPT")
     ):
-        reply = link.call("EVAL", script, *rest)
+        reply = conn.call("EVAL", script, *rest)
     return reply
 
 
 def run_repair_script(
-    link: RedisConnection,
+    conn: RedisConnection,
     name: ScriptName,
     queue: Queue,
     release: int,
@@ -137,13 +137,13 @@ def run_repair_script(
         TargetError: `target.not_allowed` if the server rejects a fix. Earlier fixes
             remain applied.
     """
-    match reply := run(link, name, queue, release, *arguments):
+    match reply := run(conn, name, queue, release, *arguments):
         case (tuple(outcomes),):
             return [outcome == 1 for outcome in outcomes]
         case (_outcomes, error):
             reply = error
     action = f"repair {queue}" if name == "repair" else f"undo the repair of {queue}"
-    raise script_rejected_error(link, action, queue, reply)
+    raise script_rejected_error(conn, action, queue, reply)
 
 
 def _missing_hash_tag_error(queue: Queue) -> TargetError:
@@ -157,7 +157,7 @@ def _missing_hash_tag_error(queue: Queue) -> TargetError:
 
 
 def script_rejected_error(
-    link: RedisConnection, what: str, queue: Queue, error: Reply
+    conn: RedisConnection, what: str, queue: Queue, error: Reply
 ) -> TargetError:
     """Return the error for a refused script. `what` is the action, such as `pause bull:mails`."""
     why = as_text(error)
@@ -165,12 +165,12 @@ def script_rejected_error(
         "target.not_allowed",
         f"the server refused to {what}",
         why=why,
-        do=get_error_advice(why, link.user, f" ~{queue.key('*')}"),
+        do=get_error_advice(why, conn.user, f" ~{queue.key('*')}"),
     )
 
 
 @contextmanager
-def translate_redis_errors(link: RedisConnection, what: str) -> Iterator[None]:
+def translate_redis_errors(conn: RedisConnection, what: str) -> Iterator[None]:
     """Turn a `RefusedError` in the block into a `TargetError` with advice.
 
     Raises:
@@ -191,7 +191,7 @@ def translate_redis_errors(link: RedisConnection, what: str) -> Iterator[None]:
         ) from error
     except RefusedError as error:
         why = str(error)
-        advice = get_error_advice(why, link.user)
+        advice = get_error_advice(why, conn.user)
         raise TargetError("target.not_allowed", what, why=why, do=advice) from error
 
 

@@ -95,7 +95,7 @@ class QueueSearchResult(Struct, frozen=True):
 
 
 def search_queues(
-    link: RedisConnection,
+    conn: RedisConnection,
     *,
     sample: int = 1,
     seconds: float = math.inf,
@@ -106,10 +106,10 @@ def search_queues(
     known: KnownQueues | None = None,
     least_step: int = 0,
 ) -> QueueSearchResult:
-    """Find and read the queues in all databases, and on all masters if `link` is in a cluster.
+    """Find and read the queues in all databases, and on all masters if `conn` is in a cluster.
 
     Args:
-        link: The connection, with its default database selected.
+        conn: The connection, with its default database selected.
         sample: The number of keys to sample per database.
         seconds: Total time limit for scanning all databases and masters.
         look_seconds: Approximate time limit for reading the discovered queues.
@@ -124,15 +124,15 @@ def search_queues(
         TargetError: The server does not respond. With multiple masters, an
             unresponsive master is reported as a coverage gap instead.
     """
-    cache = known.get_node_cache(link) if known and one_node else None
+    cache = known.get_node_cache(conn) if known and one_node else None
     if (
         known
         and cache
         and not known.is_survey
-        and (quick_result := _refresh_known_queues(link, cache, known.late_ms))
+        and (quick_result := _refresh_known_queues(conn, cache, known.late_ms))
     ):
         return quick_result
-    with Masters(link, one_node=one_node) as masters:
+    with Masters(conn, one_node=one_node) as masters:
         if cache:
             name_search = _search_incrementally(
                 masters, cache, min(sample, known_queues.SAMPLE_SIZE), seconds
@@ -164,20 +164,20 @@ def _read_databases(
 
 
 def _refresh_known_queues(
-    link: RedisConnection, known: NodeQueueCache, late_ms: int
+    conn: RedisConnection, known: NodeQueueCache, late_ms: int
 ) -> QueueSearchResult | None:
     """Cheaply re-read the known queues, or return None if a full search is needed."""
     if not known.is_complete:
         return None
     if known.latest is None:
         known.is_complete = False  # until the quick scan succeeds
-        if isinstance(keyspace := info(link, "keyspace"), Unavailable):
+        if isinstance(keyspace := info(conn, "keyspace"), Unavailable):
             return None
         sizes = parse_database_sizes(keyspace)
-        sizes_by_db: dict[int | None, int] = {None: sizes.pop(link.db, 0)}
+        sizes_by_db: dict[int | None, int] = {None: sizes.pop(conn.db, 0)}
         sizes_by_db.update(sizes.items())
         try:
-            latest = known.quick_scan(link, sizes_by_db, late_ms)
+            latest = known.quick_scan(conn, sizes_by_db, late_ms)
         except RefusedError:
             return None
         if any(database.searched < database.total for database in latest):
@@ -208,10 +208,10 @@ def _search_incrementally(
     return NameSearchResult(databases, coverage)
 
 
-def quick_search(link: RedisConnection) -> QueueSearchResult:
+def quick_search(conn: RedisConnection) -> QueueSearchResult:
     """Run `search_queues` with the short `QUICK_SEARCH_SECONDS` time limit."""
     return search_queues(
-        link, sample=100, seconds=QUICK_SEARCH_SECONDS, look_seconds=QUICK_SEARCH_SECONDS
+        conn, sample=100, seconds=QUICK_SEARCH_SECONDS, look_seconds=QUICK_SEARCH_SECONDS
     )
 
 
@@ -224,10 +224,10 @@ def list_workers(masters: Masters) -> list[WorkerConnection] | None:
     by_name: dict[str, list[WorkerConnection]] = {}
     if masters.is_replica:
         return None
-    for link in masters.links.values():
+    for conn in masters.conns.values():
         try:
             connections = sorted(
-                queues.list_worker_connections(link), key=lambda worker: worker.name
+                queues.list_worker_connections(conn), key=lambda worker: worker.name
             )
         except (RefusedError, TargetError):
             return None
@@ -243,7 +243,7 @@ def update_coverage(
     return replace(
         coverage,
         nodes=masters.count,
-        nodes_searched=len(masters.links),
+        nodes_searched=len(masters.conns),
         has_unlisted_nodes=masters.unlisted > 0,
         unread=coverage.unread + unread,
         failures=tuple(dict.fromkeys((*coverage.failures, *masters.failures.values()))),
@@ -257,12 +257,12 @@ def _read_database(
     unread = set(found_names.names)
     for name, names in masters.split(found_names.names).items():
         for start in range(0, len(names), SNAPSHOT_BATCH_SIZE):
-            if name not in masters.links or time.monotonic() >= deadline:
+            if name not in masters.conns or time.monotonic() >= deadline:
                 break
-            with masters.use_master(name) as link, keyspace.using_database(link, db):
+            with masters.use_master(name) as conn, keyspace.using_database(conn, db):
                 batch = names[start : start + SNAPSHOT_BATCH_SIZE]
                 snapshots += queues.snapshot_queues(
-                    link, batch, late_ms=late_ms, are_likely=found_names.guessed.isdisjoint(batch)
+                    conn, batch, late_ms=late_ms, are_likely=found_names.guessed.isdisjoint(batch)
                 )
                 unread.difference_update(batch)
     snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
@@ -330,27 +330,27 @@ class _NodeSearch:
 
     def __init__(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         sample: int,
         *,
         own_db_only: bool,
         any_bytes: bool,
         least_step: int = 0,
     ) -> None:
-        self._link = link
+        self._conn = conn
         self._sample = sample
         self._least_step = least_step
         self.failures: list[str] = []
         own_scan = _Scan(None, 1, any_bytes)
         commands = own_scan.build_commands(sample, 0)
-        keyspace_reply, *replies = link.call_all([("INFO", "keyspace"), *commands])
+        keyspace_reply, *replies = conn.call_all([("INFO", "keyspace"), *commands])
         self._record_replies(own_scan, commands, replies, 0)
         keyspace = parse_info_reply(keyspace_reply)
         if isinstance(keyspace, Unavailable) and not own_db_only:
             self.failures.append(f"cannot list the other databases: {keyspace.reason}")
         sizes = {} if isinstance(keyspace, Unavailable) else parse_database_sizes(keyspace)
-        sizes.pop(link.db, None)
-        self.scans = {link.db: own_scan}
+        sizes.pop(conn.db, None)
+        self.scans = {conn.db: own_scan}
         if sizes and not own_db_only:
             other_scans = {db: _Scan(db, max(1, size), any_bytes) for db, size in sizes.items()}
             self.scans |= other_scans
@@ -359,11 +359,11 @@ class _NodeSearch:
     def add_worker_queues(self, is_here: Callable[[Queue], bool]) -> None:
         """Add queues that SCAN may have missed, based on worker connection names."""
         try:
-            connections = queues.list_worker_connections(self._link)
+            connections = queues.list_worker_connections(self._conn)
         except RefusedError:
             return
         for scan in self.pending:
-            db = self._link.db if scan.db is None else scan.db
+            db = self._conn.db if scan.db is None else scan.db
             candidates = (
                 bullmq.queues_from_client_name(worker.name, scan.db)
                 for worker in connections
@@ -375,7 +375,7 @@ class _NodeSearch:
             commands: list[Command] = [
                 ("EXISTS", queue.key("meta"), queue.key("id")) for queue in names
             ]
-            replies = self._link.call_all(_wrap_with_select(scan.db, self._link.db, commands))
+            replies = self._conn.call_all(_wrap_with_select(scan.db, self._conn.db, commands))
             key_counts = zip(names, replies if scan.db is None else replies[1:-1], strict=True)
             scan.names.update(name for name, keys in key_counts if as_int(keys))
 
@@ -394,15 +394,15 @@ class _NodeSearch:
         self._advance(self.pending[:DATABASE_BATCH_SIZE])
 
     def _advance(self, scans: Sequence[_Scan]) -> None:
-        link = self._link
+        conn = self._conn
         step = max(
-            1, max(choose_scan_count(link.round_trip_seconds), self._least_step) // len(scans)
+            1, max(choose_scan_count(conn.round_trip_seconds), self._least_step) // len(scans)
         )
         batches = [
-            _wrap_with_select(scan.db, link.db, scan.build_commands(self._sample, step))
+            _wrap_with_select(scan.db, conn.db, scan.build_commands(self._sample, step))
             for scan in scans
         ]
-        replies = iter(link.call_all([*chain(*batches)]))
+        replies = iter(conn.call_all([*chain(*batches)]))
         for scan, batch in zip(scans, batches, strict=True):
             self._record_replies(scan, batch, [next(replies) for _command in batch], step)
 
@@ -455,14 +455,14 @@ def search_names(
     are not valid UTF-8. `least_step` is the minimum number of keys per SCAN call.
     """
     nodes: dict[str, _NodeSearch] = {}
-    for name in tuple(masters.links):
-        with masters.use_master(name) as link:
+    for name in tuple(masters.conns):
+        with masters.use_master(name) as conn:
             nodes[name] = _NodeSearch(
-                link, sample, own_db_only=own_db_only, any_bytes=any_bytes, least_step=least_step
+                conn, sample, own_db_only=own_db_only, any_bytes=any_bytes, least_step=least_step
             )
     end = time.monotonic() + seconds
     has_walked = False
-    while pending := [name for name in masters.links if nodes[name].pending]:
+    while pending := [name for name in masters.conns if nodes[name].pending]:
         if has_walked and time.monotonic() >= end:
             break
         for name in pending:

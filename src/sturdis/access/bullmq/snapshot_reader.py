@@ -41,7 +41,7 @@ class QuickSnapshotReader:
         self._idle: dict[Queue, _IdleQueue] = {}
 
     def read_snapshots(
-        self, link: RedisConnection, names: Sequence[Queue], late_ms: int
+        self, conn: RedisConnection, names: Sequence[Queue], late_ms: int
     ) -> list[QueueSnapshot]:
         """Like `queues.snapshot_queues`, but `names` must be known queues.
 
@@ -50,20 +50,20 @@ class QuickSnapshotReader:
         """
         batches = (names[start : start + BATCH_SIZE] for start in range(0, len(names), BATCH_SIZE))
         return [
-            snapshot for batch in batches for snapshot in self._read_batch(link, batch, late_ms)
+            snapshot for batch in batches for snapshot in self._read_batch(conn, batch, late_ms)
         ]
 
     def _read_batch(
-        self, link: RedisConnection, names: Sequence[Queue], late_ms: int
+        self, conn: RedisConnection, names: Sequence[Queue], late_ms: int
     ) -> list[QueueSnapshot]:
         due_ms = time.time_ns() // 1_000_000 - late_ms
-        snapshots, first_replies = self._recheck_idle_queues(link, names)
+        snapshots, first_replies = self._recheck_idle_queues(conn, names)
         commands_by_queue = {
             name: bullmq.build_snapshot_commands(name, due_ms)
             for name in names
             if name not in self._idle
         }
-        results = self._execute_reads(link, commands_by_queue, first_replies)
+        results = self._execute_reads(conn, commands_by_queue, first_replies)
         unconfirmed = []
         for name, commands in commands_by_queue.items():
             replies = [
@@ -80,8 +80,8 @@ class QuickSnapshotReader:
                 self._remember_if_idle(snapshot, commands, results[name])
             else:
                 unconfirmed.append(name)
-        return queues.add_next_job_timestamps(link, snapshots) + queues.snapshot_queues(
-            link, unconfirmed, late_ms=late_ms
+        return queues.add_next_job_timestamps(conn, snapshots) + queues.snapshot_queues(
+            conn, unconfirmed, late_ms=late_ms
         )
 
     def keep_only(self, names: set[Queue]) -> None:
@@ -90,11 +90,11 @@ class QuickSnapshotReader:
         self._idle = {name: idle for name, idle in self._idle.items() if name in names}
 
     def _recheck_idle_queues(
-        self, link: RedisConnection, names: Sequence[Queue]
+        self, conn: RedisConnection, names: Sequence[Queue]
     ) -> tuple[list[QueueSnapshot], dict[Queue, list[Reply]]]:
         """Return the snapshots that are still valid, and the replies of queues that changed."""
         idle_queues = [self._idle[name] for name in names if name in self._idle]
-        all_replies = execute_batches(link, (idle.commands for idle in idle_queues))
+        all_replies = execute_batches(conn, (idle.commands for idle in idle_queues))
         snapshots = []
         changed_replies = {}
         for idle, replies in zip(idle_queues, all_replies, strict=True):
@@ -131,7 +131,7 @@ class QuickSnapshotReader:
 
     def _execute_reads(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         commands_by_queue: Mapping[Queue, Sequence[Command]],
         first_replies: Mapping[Queue, list[Reply]],
     ) -> dict[Queue, dict[Command, Reply]]:
@@ -149,14 +149,14 @@ class QuickSnapshotReader:
             for name, unused in skipped.items()
         }
         unread = [name for name in commands_by_queue if name not in first_replies]
-        replies = execute_batches(link, ([*direct[name], *probes[name]] for name in unread))
+        replies = execute_batches(conn, ([*direct[name], *probes[name]] for name in unread))
         results = {}
         with_new_keys = []
         for name, queue_replies in (*first_replies.items(), *zip(unread, replies, strict=True)):
             results[name] = dict(zip(direct[name], queue_replies, strict=False))
             if probes[name] and queue_replies[-1] != 0:
                 with_new_keys.append(name)
-        skipped_replies = execute_batches(link, (skipped[name] for name in with_new_keys))
+        skipped_replies = execute_batches(conn, (skipped[name] for name in with_new_keys))
         for name, queue_replies in zip(with_new_keys, skipped_replies, strict=True):
             results[name].update(zip(skipped[name], queue_replies, strict=True))
         return results

@@ -16,7 +16,7 @@ LEGACY_BULL_VERSION = 2
 """The version number that stands for Bull 3, which is closest to BullMQ 3."""
 
 
-def detect_version(link: RedisConnection, queue: Queue, asked: int | None = None) -> int:
+def detect_version(conn: RedisConnection, queue: Queue, asked: int | None = None) -> int:
     """Return a queue's BullMQ major version, `LEGACY_BULL_VERSION`, or 0 if unknown.
 
     The `meta` hash records the version that last opened the queue, and the keys show which versions
@@ -27,19 +27,19 @@ def detect_version(link: RedisConnection, queue: Queue, asked: int | None = None
         UsageError: `usage` if the queue is missing or its version is unsupported.
         RefusedError: The user lacks permission to read the queue.
     """
-    snapshot, versions = _find_possible_versions(link, queue)
+    snapshot, versions = _find_possible_versions(conn, queue)
     return asked or dialects.select_job_layout_version(versions, is_paused=snapshot.is_paused)
 
 
-def detect_pause_version(link: RedisConnection, queue: Queue, asked: int | None = None) -> int:
+def detect_pause_version(conn: RedisConnection, queue: Queue, asked: int | None = None) -> int:
     """Like `detect_version`, but return 0 if the pause format is ambiguous."""
-    _snapshot, versions = _find_possible_versions(link, queue)
+    _snapshot, versions = _find_possible_versions(conn, queue)
     return asked or dialects.select_pause_version(versions)
 
 
-def is_release_unknown(link: RedisConnection, queue: Queue, asked: int | None) -> bool:
+def is_release_unknown(conn: RedisConnection, queue: Queue, asked: int | None) -> bool:
     """Return whether a queue may use any release of BullMQ 5. Only a `Queue` object records it."""
-    snapshot, versions = _find_possible_versions(link, queue)
+    snapshot, versions = _find_possible_versions(conn, queue)
     major = dialects.FIRST_RELEASES["retry_relinks_child"][0]
     if asked:
         return asked == major != dialects.parse_major_version(snapshot.release)
@@ -47,10 +47,10 @@ def is_release_unknown(link: RedisConnection, queue: Queue, asked: int | None) -
 
 
 def _find_possible_versions(
-    link: RedisConnection, queue: Queue
+    conn: RedisConnection, queue: Queue
 ) -> tuple[QueueSnapshot, tuple[int, ...]]:
     """Return a queue's snapshot and the BullMQ major versions that may be using it."""
-    snapshot = require_queue(link, queue)
+    snapshot = require_queue(conn, queue)
     if snapshot.major > MAX_SUPPORTED_VERSION:
         raise UsageError(
             "usage",
@@ -61,21 +61,21 @@ def _find_possible_versions(
     if snapshot.is_bull:
         return snapshot, (LEGACY_BULL_VERSION,)
     return snapshot, dialects.infer_major_versions(
-        snapshot.release, _read_version_hints(link, snapshot)
+        snapshot.release, _read_version_hints(conn, snapshot)
     )
 
 
-def _read_version_hints(link: RedisConnection, snapshot: QueueSnapshot) -> dialects.VersionHints:
+def _read_version_hints(conn: RedisConnection, snapshot: QueueSnapshot) -> dialects.VersionHints:
     key = snapshot.queue.key
     marker, priority, counter, *newest = execute_pipeline(
-        link,
+        conn,
         [
             *(("TYPE", key(part)) for part in ("marker", "priority", "pc")),
             *(("ZRANGE", key(state), -1, -1) for state in FINISHED_STATES),
         ],
     )
     ids = chain(*map(as_byte_strings, newest))
-    attempts = execute_pipeline(link, (("HMGET", key(job), "atm", "attemptsMade") for job in ids))
+    attempts = execute_pipeline(conn, (("HMGET", key(job), "atm", "attemptsMade") for job in ids))
     attempt_counts = [reply for reply in attempts if isinstance(reply, tuple)]
     return dialects.VersionHints(
         has_marker=marker == b"zset",

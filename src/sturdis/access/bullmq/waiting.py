@@ -55,10 +55,10 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
             is_blocked = self._start_blocking_reads(follower, masters)
             is_blocked &= not _needs_subscription(follower)
             ready = self._select(follower, seconds if is_blocked else min(seconds, POLL_SECONDS))
-            for key, link in [*self._blocked.items()]:
-                if link in ready:
+            for key, conn in [*self._blocked.items()]:
+                if conn in ready:
                     self._idle[key] = self._blocked.pop(key)
-                    if isinstance(link.receive(), ErrorReply):  # the next read handles the error
+                    if isinstance(conn.receive(), ErrorReply):  # the next read handles the error
                         self._select(None, POLL_SECONDS)
         except TargetError:
             self._close_except(set())
@@ -69,14 +69,14 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
     def _start_blocking_reads(self, follower: EventFollower, masters: Masters) -> bool:
         """Send a blocking XREAD per group of streams; return False if they must be polled."""
         groups = {
-            (str(link.address), frozenset(names)): (link, db, names)
-            for link, db, cursors in masters.group_by_location(follower.cursors)
+            (str(conn.address), frozenset(names)): (conn, db, names)
+            for conn, db, cursors in masters.group_by_location(follower.cursors)
             for names in follower.group_by_slot(cursors)
         }
         # The reply is an event that does not exist yet, and so cannot be measured.
         reply_limits = (
-            budget.reply_limits(link)
-            for key, (link, *_) in groups.items()
+            budget.reply_limits(conn)
+            for key, (conn, *_) in groups.items()
             if key not in self._blocked
         )
         if len(groups) > MAX_CONNECTIONS or not all(
@@ -85,11 +85,11 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
             self._close_except(set())
             return False
         self._close_except({*groups})
-        for key, (link, db, names) in groups.items():
+        for key, (conn, db, names) in groups.items():
             if key in self._blocked:
                 continue
             if key not in self._idle:
-                self._idle[key] = RedisConnection(link.address)
+                self._idle[key] = RedisConnection(conn.address)
                 if db is not None:
                     self._idle[key].call("SELECT", db)
             blocking_conn = self._blocked[key] = self._idle.pop(key)
@@ -99,17 +99,17 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
     def _select(self, follower: EventFollower | None, seconds: float) -> list[object]:
         with selectors.DefaultSelector() as selector:
             selector.register(self._wakeup_reader, selectors.EVENT_READ)
-            for link in (*self._blocked.values(), *follower.subscriptions) if follower else ():
-                selector.register(link, selectors.EVENT_READ)
+            for conn in (*self._blocked.values(), *follower.subscriptions) if follower else ():
+                selector.register(conn, selectors.EVENT_READ)
             ready: list[object] = [key.fileobj for key, _mask in selector.select(max(0, seconds))]
         with suppress(BlockingIOError):
             self._wakeup_reader.recv(1024)
         return ready
 
     def _close_except(self, keep: set[tuple[str, frozenset[Queue]]]) -> None:
-        for links in (self._blocked, self._idle):
-            for key in links.keys() - keep:
-                links.pop(key).close()
+        for conns in (self._blocked, self._idle):
+            for key in conns.keys() - keep:
+                conns.pop(key).close()
 
 
 def _needs_subscription(follower: EventFollower) -> bool:

@@ -44,7 +44,7 @@ class PodConnection:
         self._spec = spec
         self._login = kubernetes_pod.read_password(cluster, spec, password)
         self._serving = serving or sentinel_pods.find_master_pod(cluster, spec, self._login)
-        self._deployment = deployment = self._serving.place
+        self._deployment = deployment = self._serving.deployment
         self._pod = kubernetes_pod.find_pod(cluster, deployment)
         self._password_is_given = password is not None
         self._forward = PortForward(cluster, deployment.pod, REDIS_PORT)

@@ -38,17 +38,17 @@ def discover_master(found: ResolvedTarget, sentinel: Address) -> MonitoredMaster
             `target.not_allowed` if the query is rejected.
     """
     name = str(sentinel.without_login())
-    with RedisConnection(sentinel, life_seconds=client.MAX_CONNECTION_SECONDS) as link:
+    with RedisConnection(sentinel, life_seconds=client.MAX_CONNECTION_SECONDS) as conn:
         masters_reply = client.require_allowed(
-            link.call("SENTINEL", "MASTERS"),
+            conn.call("SENTINEL", "MASTERS"),
             f"sentinel {name} refused to list its masters",
             "connect to the master directly, or grant this user the +sentinel|masters permission",
         )
         master = _select_master(name, _parse_entries(masters_reply), found.master_name)
-        master = sentinels.query_master(link.call, master["name"]) or master
-        peer_fields = _parse_entries(link.call("SENTINEL", "SENTINELS", master["name"]))
+        master = sentinels.query_master(conn.call, master["name"]) or master
+        peer_fields = _parse_entries(conn.call("SENTINEL", "SENTINELS", master["name"]))
         ids = {
-            replies.as_text(link.call("SENTINEL", "MYID")),
+            replies.as_text(conn.call("SENTINEL", "MYID")),
             *(peer["runid"] for peer in peer_fields),
         }
     peers = [
@@ -78,21 +78,21 @@ def _query_peer(
     )
     with (
         suppress(SturdisError),
-        RedisConnection(peer_address, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as link,
+        RedisConnection(peer_address, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as conn,
     ):
         # Through a tunnel or a mapped port, its address may be another sentinel's.
-        own_id = link.call("SENTINEL", "MYID")
+        own_id = conn.call("SENTINEL", "MYID")
         # Redis 6.0 has no MYID, and a sentinel that lost its config file has a new ID.
-        if replies.as_text(own_id) == peer["runid"] or _knows_group(link, master_name, group_ids):
-            return sentinels.query_master(link.call, master_name)
+        if replies.as_text(own_id) == peer["runid"] or _knows_group(conn, master_name, group_ids):
+            return sentinels.query_master(conn.call, master_name)
         has_third_member = len(group_ids) > 2  # noqa: PLR2004
         if has_third_member or not isinstance(own_id, ErrorReply):
             return None
     return {}
 
 
-def _knows_group(link: RedisConnection, master_name: str, group_ids: Collection[str]) -> bool:
-    peers = _parse_entries(link.call("SENTINEL", "SENTINELS", master_name))
+def _knows_group(conn: RedisConnection, master_name: str, group_ids: Collection[str]) -> bool:
+    peers = _parse_entries(conn.call("SENTINEL", "SENTINELS", master_name))
     return any(peer["runid"] in group_ids for peer in peers)
 
 
@@ -164,11 +164,11 @@ def _is_monitored(identity: LoginResult, sentinel_ids: Collection[str]) -> bool:
     A master that has just restarted has a run ID that its sentinels do not know yet.
     """
     try:
-        with RedisConnection(identity.address, life_seconds=client.REPLY_TIMEOUT_SECONDS) as link:
-            if not isinstance(link.call("SUBSCRIBE", "__sentinel__:hello"), tuple):
+        with RedisConnection(identity.address, life_seconds=client.REPLY_TIMEOUT_SECONDS) as conn:
+            if not isinstance(conn.call("SUBSCRIBE", "__sentinel__:hello"), tuple):
                 return False
             while True:
-                hello = replies.decode_strings(link.receive())[-1].split(",")
+                hello = replies.decode_strings(conn.receive())[-1].split(",")
                 if any(word in sentinel_ids for word in hello):
                     return True
     except TargetError:

@@ -23,7 +23,7 @@ from sturdis.model.spec import Spec
 class MasterPod:
     """The pod that clients write to."""
 
-    place: ClusterDeployment
+    deployment: ClusterDeployment
     sentinels: SentinelFacts | None = None
     """None for a single-server deployment."""
 
@@ -95,9 +95,9 @@ def _map_service_ips_to_pods(cluster: Cluster, spec: Spec) -> Mapping[str, str]:
 def _resolve_pod_names(facts: SentinelFacts, names: Mapping[str, str]) -> SentinelFacts:
     """Return the facts with Service addresses replaced by pod names."""
 
-    def name(place: str) -> str:
-        host = place.removeprefix("redis://").rpartition(":")[0].strip("[]")
-        return names.get(host, place)
+    def name(location: str) -> str:
+        host = location.removeprefix("redis://").rpartition(":")[0].strip("[]")
+        return names.get(host, location)
 
     return replace(
         facts,

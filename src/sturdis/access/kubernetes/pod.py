@@ -186,24 +186,24 @@ def parse_integers(shown: str) -> Sequence[int]:
     return [int(word) for word in words] if all(word.isdecimal() for word in words) else []
 
 
-def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
+def find_pod(cluster: Cluster, deployment: ClusterDeployment) -> Manifest:
     """Return the deployment's pod.
 
     Raises:
         ClusterError: The pod is missing (`cluster.no_pod`) or access is denied.
     """
-    pod = cluster.get(place.pod)
+    pod = cluster.get(deployment.pod)
     if pod is not None:
         return pod
-    why = f"namespace {place.pod.namespace} has no pod with that name"
+    why = f"namespace {deployment.pod.namespace} has no pod with that name"
     try:
-        if cluster.get(Ref(NAMESPACE, place.pod.namespace)) is None:
-            why = f"namespace {place.pod.namespace} does not exist"
+        if cluster.get(Ref(NAMESPACE, deployment.pod.namespace)) is None:
+            why = f"namespace {deployment.pod.namespace} does not exist"
     except ClusterError:  # the user lacks permission to read namespaces
         pass
     raise ClusterError(
         "cluster.no_pod",
-        f"{place.pod} does not exist in context {cluster.name}",
+        f"{deployment.pod} does not exist in context {cluster.name}",
         why=why,
         do="pass the deployment's namespace with -n NAMESPACE, or create the deployment:\n"
         f"  {cluster.commands.sturdis('apply')}",
@@ -252,7 +252,7 @@ def read_secret_password(cluster: Cluster, secret: str, namespace: str, key: str
 
 
 def access_denied_error(
-    place: ClusterDeployment,
+    deployment: ClusterDeployment,
     pod: Manifest,
     spec: Spec,
     why: str,
@@ -263,7 +263,7 @@ def access_denied_error(
     """Build the error for credentials that the pod's server rejected.
 
     Args:
-        place: The deployment's object names.
+        deployment: The deployment's object names.
         pod: The pod.
         spec: The deployment config, which specifies the Secret.
         why: The server's reply.
@@ -272,26 +272,29 @@ def access_denied_error(
     """
     secret = spec.access.password_secret
     if given:
-        what = f"the server in {place.pod} rejected the password for the user {STURDIS_USER.name}"
+        what = (
+            f"the server in {deployment.pod} rejected the password for the user {STURDIS_USER.name}"
+        )
         advice = (
             f"use the password that the pod was started with, from the key {metadata.STURDIS_KEY} "
             "of its Secret"
         )
     elif secret is None:
         what = (
-            f"the server in {place.pod} requires a password, but the config file does not specify "
-            "a Secret"
+            f"the server in {deployment.pod} requires a password, but the config file does not "
+            "specify a Secret"
         )
         advice = "set access.passwordSecret in sturdis.yaml, or pass --password-file FILE"
-    elif not _has_password_env(pod, place.container):
-        what = f"{place.pod} was started without the passwords in secret/{secret}"
+    elif not _has_password_env(pod, deployment.container):
+        what = f"{deployment.pod} was started without the passwords in secret/{secret}"
         advice = f"restart it with those passwords:\n  {commands.sturdis('apply')}"
     else:
         what = (
-            f"{place.pod} was started with a different password than the one now in secret/{secret}"
+            f"{deployment.pod} was started with a different password than the one now in "
+            f"secret/{secret}"
         )
         why += f" (user {STURDIS_USER.name}, Secret key {metadata.STURDIS_KEY})"
-        delete = commands.kubectl("delete", "pod", place.pod.name)
+        delete = commands.kubectl("delete", "pod", deployment.pod.name)
         advice = (
             "when a restart is acceptable, delete the pod so that it restarts with the Secret's "
             "password:\n"

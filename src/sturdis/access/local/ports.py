@@ -81,10 +81,10 @@ def ping_port(host: str, port: int, *, seconds: float = REPLY_TIMEOUT_SECONDS) -
         return connection.send_command(b"PING\r\n")
 
 
-def ping(place: ProbeAddress, *, seconds: float) -> str:
+def ping(address: ProbeAddress, *, seconds: float) -> str:
     """Like `ping_port`, but authenticate first."""
-    with _Connection(place.host, place.port, seconds, place.socket) as connection:
-        reply = _log_in(connection, place)
+    with _Connection(address.host, address.port, seconds, address.socket) as connection:
+        reply = _log_in(connection, address)
         if reply.startswith(liveness.MAX_CLIENTS_REPLY_PREFIX):
             return reply
         return connection.send_command(b"PING\r\n")
@@ -117,14 +117,16 @@ def read_setting(address: ProbeAddress, name: str) -> str:
         return conn.read_reply(errors="surrogateescape").removesuffix("\r\n")
 
 
-def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
+def server_info(address: ProbeAddress, *more: str) -> dict[str, str]:
     """Return the INFO fields for `server`, `persistence` and any sections in `more`.
 
     Raises:
         OSError: The server is unreachable.
     """
-    with _Connection(place.host, place.port, REPLY_TIMEOUT_SECONDS, place.socket) as connection:
-        _log_in(connection, place)
+    with _Connection(
+        address.host, address.port, REPLY_TIMEOUT_SECONDS, address.socket
+    ) as connection:
+        _log_in(connection, address)
         names = ("server", "persistence", *more)
         texts = [connection.send_command(f"INFO {name}\r\n".encode()) for name in names]
         return replies.parse("\n".join(texts))

@@ -28,17 +28,17 @@ STATES = (
 """Job states, in the order the script reports them."""
 
 
-def read_queue_stats(link: Connection, names: Sequence[Queue], now_ms: int) -> Iterator[QueueStats]:
+def read_queue_stats(conn: Connection, names: Sequence[Queue], now_ms: int) -> Iterator[QueueStats]:
     """Yield statistics for each queue, skipping queues that the user cannot read."""
     return (
         result
-        for result in read_all_queue_stats(link, names, now_ms)
+        for result in read_all_queue_stats(conn, names, now_ms)
         if isinstance(result, QueueStats)
     )
 
 
 def read_all_queue_stats(
-    link: Connection, names: Sequence[Queue], now_ms: int
+    conn: Connection, names: Sequence[Queue], now_ms: int
 ) -> Iterator[QueueStats | Queue]:
     """Yield statistics for each queue, skipping names that turn out not to be queues.
 
@@ -50,11 +50,11 @@ def read_all_queue_stats(
     """
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
-        lines = dict(zip(batch, _fetch_stats_lines(link, [batch], now_ms), strict=True))
+        lines = dict(zip(batch, _fetch_stats_lines(conn, [batch], now_ms), strict=True))
         other_slots = [name for name, line in lines.items() if line == CROSS_SLOT_MARKER]
         lines |= zip(
             other_slots,
-            _fetch_stats_lines(link, [(name,) for name in other_slots], now_ms),
+            _fetch_stats_lines(conn, [(name,) for name in other_slots], now_ms),
             strict=True,
         )
         for name, line in lines.items():
@@ -69,7 +69,7 @@ EXAMINE_SECONDS = 0.25
 
 
 def add_stuck_counts(
-    link: Connection, found: Sequence[QueueStats], now_ms: int
+    conn: Connection, found: Sequence[QueueStats], now_ms: int
 ) -> Iterator[QueueStats]:
     """Add stuck parent and dead scheduler counts, using None once time runs out."""
     deadline = time.monotonic() + EXAMINE_SECONDS
@@ -78,32 +78,32 @@ def add_stuck_counts(
         dead = None if stats.late_schedulers else 0
         with suppress(RefusedError):  # leave the counts unknown
             if parents is None and time.monotonic() < deadline:
-                parents = flows.count_stuck_parents(link, stats.queue, MAX_ITEMS_EXAMINED)
+                parents = flows.count_stuck_parents(conn, stats.queue, MAX_ITEMS_EXAMINED)
             if dead is None and time.monotonic() < deadline:
-                dead = schedulers.count_dead(link, stats.queue, now_ms, MAX_ITEMS_EXAMINED)
+                dead = schedulers.count_dead(conn, stats.queue, now_ms, MAX_ITEMS_EXAMINED)
         yield stats._replace(stuck_parents=parents, dead_schedulers=dead)
 
 
 def _fetch_stats_lines(
-    link: Connection, batches: Sequence[Sequence[Queue]], now_ms: int
+    conn: Connection, batches: Sequence[Sequence[Queue]], now_ms: int
 ) -> list[Reply]:
     """Run the script once per batch and return its output line for each queue."""
     try:
-        return _run(link, SCRIPT, batches, now_ms)
+        return _run(conn, SCRIPT, batches, now_ms)
     except RefusedError as error:
         if "Error compiling script" not in error.server_text:
             raise
-    return _run(link, SCRIPT_WITHOUT_FLAGS, batches, now_ms)
+    return _run(conn, SCRIPT_WITHOUT_FLAGS, batches, now_ms)
 
 
 def _run(
-    link: Connection, script: str, batches: Sequence[Sequence[Queue]], now_ms: int
+    conn: Connection, script: str, batches: Sequence[Sequence[Queue]], now_ms: int
 ) -> list[Reply]:
     recent = now_ms - RECENT_SECONDS * 1000
     keys = ((name.key("") for name in batch) for batch in batches)
     try:
         results = execute_pipeline(
-            link, [("EVAL", script, 0, now_ms, recent, *batch) for batch in keys]
+            conn, [("EVAL", script, 0, now_ms, recent, *batch) for batch in keys]
         )
     except RefusedError as error:
         if not ErrorReply(str(error)).requires_key:
@@ -114,7 +114,7 @@ def _run(
             for batch in batches
             for name in batch
         )
-        results = execute_pipeline(link, runs)
+        results = execute_pipeline(conn, runs)
     return [line for lines in results if isinstance(lines, tuple) for line in lines]
 
 

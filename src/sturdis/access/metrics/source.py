@@ -49,9 +49,9 @@ class BackgroundQueueSearch:
     """Periodically searches for queues in a background thread, retrying on errors."""
 
     def __init__(
-        self, link: ReconnectingConnection, *, every_seconds: float = SEARCH_INTERVAL_SECONDS
+        self, conn: ReconnectingConnection, *, every_seconds: float = SEARCH_INTERVAL_SECONDS
     ) -> None:
-        self._link = link
+        self._conn = conn
         self._interval_seconds = every_seconds
         self._closing = threading.Event()
         self._first_search_done = threading.Event()
@@ -103,10 +103,10 @@ class BackgroundQueueSearch:
         current: dict[Queue, QueueStats] = {}
         started_at = time.monotonic()
         self.examined = 0
-        for candidates in queues.scan_queue_names(self._link):
+        for candidates in queues.scan_queue_names(self._conn):
             new = tuple(candidates - current.keys())
             current |= {
-                stats.queue: stats for stats in read_queue_stats(self._link, new, clock.now_ms())
+                stats.queue: stats for stats in read_queue_stats(self._conn, new, clock.now_ms())
             }
             self._queue_stats = {**self._queue_stats, **current}
             self.examined += DEFAULT_SCAN_COUNT
@@ -136,8 +136,8 @@ class MetricsSource:
         self, address: Address, *, search_seconds: float = SEARCH_INTERVAL_SECONDS
     ) -> None:
         self._db = address.db
-        self._link = ReconnectingConnection(address)
-        self._search = BackgroundQueueSearch(self._link, every_seconds=search_seconds)
+        self._conn = ReconnectingConnection(address)
+        self._search = BackgroundQueueSearch(self._conn, every_seconds=search_seconds)
         self._scrapes = itertools.count(1)
 
     def read(self) -> list[MetricSample]:
@@ -159,11 +159,11 @@ class MetricsSource:
     def close(self) -> None:
         """Stop searching and close the connection."""
         self._search.close()
-        self._link.close()
+        self._conn.close()
 
     def _read(self) -> tuple[list[MetricSample], str]:
         """Query the server and return the samples, plus the error code if INFO failed."""
-        info_reply, databases = self._link.call_all(
+        info_reply, databases = self._conn.call_all(
             [("INFO", *server.SECTIONS), ("CONFIG", "GET", "databases")]
         )
         if not isinstance(info_reply, bytes):
@@ -184,7 +184,7 @@ class MetricsSource:
         try:
             current = list(
                 add_stuck_counts(
-                    self._link, list(read_queue_stats(self._link, names, now_ms)), now_ms
+                    self._conn, list(read_queue_stats(self._conn, names, now_ms)), now_ms
                 )
             )
         except RefusedError:  # No permission to read the keys.

@@ -105,136 +105,136 @@ class ReplyBudget:
 _BUDGETS: WeakKeyDictionary[Connection, ReplyBudget] = WeakKeyDictionary()
 
 
-def get_budget(link: Connection) -> ReplyBudget:
+def get_budget(conn: Connection) -> ReplyBudget:
     """Return a connection's reply budget, creating it if needed."""
-    return _BUDGETS.get(link) or _BUDGETS.setdefault(link, ReplyBudget({}))
+    return _BUDGETS.get(conn) or _BUDGETS.setdefault(conn, ReplyBudget({}))
 
 
-def reset_budget(link: Connection) -> None:
+def reset_budget(conn: Connection) -> None:
     """Discard a connection's cached server information when it reconnects."""
-    _BUDGETS.pop(link, None)
+    _BUDGETS.pop(conn, None)
 
 
-def reply_limits(link: Connection) -> ReplyLimits:
+def reply_limits(conn: Connection) -> ReplyLimits:
     """Return the reply limits, using the most constrained node if commands were redirected."""
     node_limits = []
-    for node in (link, *getattr(link, "other_nodes", ())):
+    for node in (conn, *getattr(conn, "other_nodes", ())):
         budget = get_budget(node)
         if time.monotonic() - budget.read_at > INFO_CACHE_SECONDS:
             _refresh(node)
         node_limits.append(
             compute_reply_limits(
-                budget.memory, get_budget(link).purpose, budget.client_limit or math.inf
+                budget.memory, get_budget(conn).purpose, budget.client_limit or math.inf
             )
         )
     limits = min(node_limits)
-    return limits._replace(batch=int(min(limits.batch, get_budget(link).largest_batch)))
+    return limits._replace(batch=int(min(limits.batch, get_budget(conn).largest_batch)))
 
 
 @current_task.sending_directly()
-def _refresh(link: Connection) -> None:
-    record_info(link, _read_info(link))
+def _refresh(conn: Connection) -> None:
+    record_info(conn, _read_info(conn))
 
 
 @current_task.sending_directly()
-def record_info(link: Connection, info: dict[str, str]) -> None:
+def record_info(conn: Connection, info: dict[str, str]) -> None:
     """Cache a fresh INFO reply, and enable CLIENT NO-TOUCH if the eviction policy needs it."""
-    budget = get_budget(link)
+    budget = get_budget(conn)
     budget.memory = info
     budget.read_at = time.monotonic()
     # Each refused command shows in the server's error counts, so it is sent only if needed.
     needs_no_touch = eviction.depends_on_reads(info) and eviction.may_support_no_touch(info)
     if needs_no_touch and not budget.has_tried_no_touch:
-        link.call_all([eviction.NO_TOUCH])
+        conn.call_all([eviction.NO_TOUCH])
         budget.has_tried_no_touch = True
 
 
-def load_client_limit(link: Connection, reply_bytes: float) -> None:
+def load_client_limit(conn: Connection, reply_bytes: float) -> None:
     """Read the server's limit for client buffers once, if replies of this size could reach it."""
-    budget = _ensure_budget(link)
+    budget = _ensure_budget(conn)
     if budget.client_limit is None and reply_bytes >= LARGE_REPLY_BYTES:
         budget.client_limit = _read_client_limit(
-            link, infos.get_int_field(budget.memory, "maxmemory")
+            conn, infos.get_int_field(budget.memory, "maxmemory")
         )
 
 
 @current_task.sending_directly()
-def _read_client_limit(link: Connection, maxmemory: int) -> float:
+def _read_client_limit(conn: Connection, maxmemory: int) -> float:
     # A backup's ACL user should not need CONFIG GET, which also shows the server's password.
-    if getattr(link, "user", "") != "default":
+    if getattr(conn, "user", "") != "default":
         return math.inf
-    replies = link.call_all([("CONFIG", "GET", name) for name in CLIENT_LIMITS])
+    replies = conn.call_all([("CONFIG", "GET", name) for name in CLIENT_LIMITS])
     items = [item for reply in replies for item in infos.decode_strings(reply)]
     return parse_client_limit(dict(zip(items[::2], items[1::2], strict=False)), maxmemory)
 
 
-def _ensure_budget(link: Connection) -> ReplyBudget:
+def _ensure_budget(conn: Connection) -> ReplyBudget:
     """Return a connection's reply budget, loading memory stats on first use."""
-    budget = get_budget(link)
+    budget = get_budget(conn)
     if budget.read_at == -math.inf:
-        _refresh(link)
+        _refresh(conn)
     return budget
 
 
-def _read_info(link: Connection, *section: str) -> dict[str, str]:
-    (reply,) = link.call_all([("INFO", *section)])
+def _read_info(conn: Connection, *section: str) -> dict[str, str]:
+    (reply,) = conn.call_all([("INFO", *section)])
     return infos.parse(as_text(reply)) if isinstance(reply, bytes) else {}
 
 
-def clamp_page_size(link: Connection, wanted: int, entry_bytes: int = ENTRY_BYTES) -> int:
+def clamp_page_size(conn: Connection, wanted: int, entry_bytes: int = ENTRY_BYTES) -> int:
     """Return the maximum number of IDs or other short entries to request per command."""
-    return min(wanted, reply_limits(link).batch // entry_bytes)
+    return min(wanted, reply_limits(conn).batch // entry_bytes)
 
 
 def call_all(
-    link: Connection, commands: Sequence[Command], *, is_divisible: bool = False
+    conn: Connection, commands: Sequence[Command], *, is_divisible: bool = False
 ) -> Sequence[Reply]:
     """Run commands, substituting `REPLY_TOO_LARGE` for replies that may be too large.
 
     If `is_divisible` is set, the caller can split the read, so each reply is limited to the batch
     size.
     """
-    bounds = estimate_reply_sizes(link, commands)
+    bounds = estimate_reply_sizes(conn, commands)
     if sum(bounds) <= MIN_BYTES:
-        return send(link, commands, sum(bounds))
-    limits = reply_limits(link)
+        return send(conn, commands, sum(bounds))
+    limits = reply_limits(conn)
     replies: list[Reply] = []
     for batch in split_by_size(bounds, limits.batch):
         if bounds[batch.start] <= (limits.batch if is_divisible else limits.item):
-            replies += send(link, commands[batch], sum(bounds[batch]))
+            replies += send(conn, commands[batch], sum(bounds[batch]))
         else:
             replies.append(REPLY_TOO_LARGE)
     return replies
 
 
 def send(
-    link: Connection, commands: Sequence[Command], size: float = math.inf, *, reads: bool = False
+    conn: Connection, commands: Sequence[Command], size: float = math.inf, *, reads: bool = False
 ) -> list[Reply]:
     """Run commands, substituting `REPLY_TOO_LARGE` for replies that are rejected as too large.
 
     Args:
-        link: The connection.
+        conn: The connection.
         commands: Commands whose replies fit in free memory.
         size: An upper bound on the total reply size, or infinity if unknown.
         reads: Whether the commands, including any scripts, are known to be read-only.
     """
-    if submit := current_task.get_submit(link):
+    if submit := current_task.get_submit(conn):
         return [*submit(commands, size)] if commands else []
-    budget = _ensure_budget(link)
+    budget = _ensure_budget(conn)
     sender = oversize.SplittingSender(
-        link, budget.memory, may_be_large=size >= LARGE_REPLY_BYTES, only_reads=reads
+        conn, budget.memory, may_be_large=size >= LARGE_REPLY_BYTES, only_reads=reads
     )
     replies = sender.send(commands)
     if sender.was_too_large:
         rejected = min(size, budget.largest_batch, MAX_BYTES)
         budget.largest_batch = max(MIN_RETRY_BATCH_BYTES, rejected / 2)
-        _refresh(link)  # so that the next closed connection is counted on its own
+        _refresh(conn)  # so that the next closed connection is counted on its own
     return replies
 
 
-def estimate_reply_sizes(link: Connection, commands: Sequence[Command]) -> list[float]:
+def estimate_reply_sizes(conn: Connection, commands: Sequence[Command]) -> list[float]:
     """Return an upper bound in bytes for each reply, or 0 if it is always small."""
-    budget = _ensure_budget(link)
+    budget = _ensure_budget(conn)
     probes = {}
     # Measuring every field costs extra commands and is unnecessary if all the data fits.
     limits = compute_reply_limits(budget.memory)
@@ -246,19 +246,19 @@ def estimate_reply_sizes(link: Connection, commands: Sequence[Command]) -> list[
             )
     distinct = dict.fromkeys(probe for group in probes.values() for probe in group)
     sent = [probe for probe in distinct if budget.has_usage or probe[0] != "MEMORY"]
-    measured = dict(zip(sent, link.call_all(sent) if sent else (), strict=True))
+    measured = dict(zip(sent, conn.call_all(sent) if sent else (), strict=True))
     for probe, reply in measured.items():
         if probe[0] == "MEMORY" and _is_unmeasured(reply):
             budget.has_usage = False
-            return estimate_reply_sizes(link, commands)
+            return estimate_reply_sizes(conn, commands)
     bounds = [0.0] * len(commands)
     for index, group in probes.items():
         if group:
             measures = [measured.get(probe, REPLY_TOO_LARGE) for probe in group]
-            bounds[index] = _compute_size_bound(link, commands[index], measures)
+            bounds[index] = _compute_size_bound(conn, commands[index], measures)
         else:
-            bounds[index] = _estimate_metadata_bytes(link, commands[index])
-    load_client_limit(link, sum(bounds))
+            bounds[index] = _estimate_metadata_bytes(conn, commands[index])
+    load_client_limit(conn, sum(bounds))
     return bounds
 
 
@@ -308,14 +308,14 @@ def _is_unmeasured(reply: Reply) -> bool:
     return isinstance(reply, ErrorReply) and not any(sign in reply.text for sign in key_errors)
 
 
-def _compute_size_bound(link: Connection, command: Command, measures: Sequence[Reply]) -> float:
+def _compute_size_bound(conn: Connection, command: Command, measures: Sequence[Reply]) -> float:
     name = _MEASURED_COMMAND_LOOKUP[command[0]]
     size = float(ENTRY_BYTES)
     for measure in measures:
         if isinstance(measure, int):
             size += measure
         elif _is_unmeasured(measure):
-            size = reply_limits(link).used
+            size = reply_limits(conn).used
             if name in ("HGET", "HGETALL", "HMGET"):
                 return min(size, MAX_ITEM_BYTES)
             break
@@ -327,10 +327,10 @@ def _compute_size_bound(link: Connection, command: Command, measures: Sequence[R
     return min(size, MAX_ITEM_BYTES) if name == "LINDEX" else size
 
 
-def _estimate_metadata_bytes(link: Connection, command: Command) -> float:
+def _estimate_metadata_bytes(conn: Connection, command: Command) -> float:
     """Estimate the size in bytes of a reply that contains no application data."""
-    if command[:2] == ("CLIENT", "LIST") and reply_limits(link).batch < MAX_BYTES:
-        return CLIENT_BYTES * infos.get_int_field(_read_info(link, "clients"), "connected_clients")
+    if command[:2] == ("CLIENT", "LIST") and reply_limits(conn).batch < MAX_BYTES:
+        return CLIENT_BYTES * infos.get_int_field(_read_info(conn, "clients"), "connected_clients")
     name = _MEASURED_COMMAND_LOOKUP[command[0]]
     size = 0.0
     if name in _ID_RANGES and isinstance(command[2], int) and isinstance(command[3], int):
@@ -338,4 +338,4 @@ def _estimate_metadata_bytes(link: Connection, command: Command) -> float:
     elif name in _SCAN_COMMANDS:
         size = ENTRY_BYTES * _count_option(command, 10)
     # The key may hold far fewer IDs, so always read it. `clamp_page_size` limits long ranges.
-    return size if size <= MIN_BYTES else min(size, reply_limits(link).batch / 2)
+    return size if size <= MIN_BYTES else min(size, reply_limits(conn).batch / 2)

@@ -678,7 +678,7 @@ DEFAULT_SCAN_COUNT = 1000
 
 
 def scan_batches(
-    link: Connection, *words: str, at_once: int = DEFAULT_SCAN_COUNT
+    conn: Connection, *words: str, at_once: int = DEFAULT_SCAN_COUNT
 ) -> Iterator[list[bytes]]:
     """Yield the keys of each SCAN call, possibly with duplicates. `words` are SCAN's options.
 
@@ -686,9 +686,9 @@ def scan_batches(
         TargetError: The server does not respond or rejects SCAN (`target.refused`).
     """
     cursor = b"0"
-    at_once = budget.clamp_page_size(link, at_once)
+    at_once = budget.clamp_page_size(conn, at_once)
     while True:
-        (step,) = link.call_all([("SCAN", cursor, *words, "COUNT", at_once)])
+        (step,) = conn.call_all([("SCAN", cursor, *words, "COUNT", at_once)])
         if isinstance(step, ErrorReply):
             raise TargetError(
                 "target.refused",

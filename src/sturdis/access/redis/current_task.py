@@ -13,10 +13,10 @@ CURRENT_TASK: ContextVar[tuple[object, Submit] | None] = ContextVar("current_tas
 """The connection that the running task shares, and the function that submits its commands."""
 
 
-def get_submit(link: object) -> Submit | None:
-    """Return the running task's submit function, or None if `link` should send directly."""
+def get_submit(conn: object) -> Submit | None:
+    """Return the running task's submit function, or None if `conn` should send directly."""
     task = CURRENT_TASK.get()
-    return task[1] if task and task[0] is link else None
+    return task[1] if task and task[0] is conn else None
 
 
 @contextmanager

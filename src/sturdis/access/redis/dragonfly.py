@@ -10,28 +10,28 @@ from sturdis.model.replies import as_text
 
 
 def add_persistence_info(
-    link: RedisConnection, fields: Mapping[str, str] | Unavailable
+    conn: RedisConnection, fields: Mapping[str, str] | Unavailable
 ) -> Mapping[str, str] | Unavailable:
     """Add the persistence section to the INFO fields, because Dragonfly omits it by default."""
     if isinstance(fields, Unavailable) or not servers.is_dragonfly(fields):
         return fields
-    persistence = info(link, "persistence")
+    persistence = info(conn, "persistence")
     return fields if isinstance(persistence, Unavailable) else {**fields, **persistence}
 
 
-def emulates_cluster(link: RedisConnection) -> bool:
+def emulates_cluster(conn: RedisConnection) -> bool:
     """Return whether the server is a single Dragonfly instance emulating a cluster.
 
     INFO is the same for --cluster_mode=emulated and =yes, but only a real cluster refuses SELECT.
     """
-    fields = info(link, "server")
+    fields = info(conn, "server")
     if isinstance(fields, Unavailable) or not servers.is_dragonfly(fields):
         return False
-    selected, _back = link.call_all([("SELECT", 1), ("SELECT", link.db)])
+    selected, _back = conn.call_all([("SELECT", 1), ("SELECT", conn.db)])
     return "cluster mode" not in as_text(selected)
 
 
-def requires_hash_tags(link: RedisConnection) -> bool:
+def requires_hash_tags(conn: RedisConnection) -> bool:
     """Check whether scripts need hash tags to access undeclared keys (--lock_on_hashtags)."""
     command = (
         "EVAL_RO",
@@ -39,7 +39,7 @@ def requires_hash_tags(link: RedisConnection) -> bool:
         1,
         f"{VERIFY_KEY_PREFIX}{{tag}}:declared",
     )
-    tagged, untagged = link.call_all(
+    tagged, untagged = conn.call_all(
         [
             (*command, f"{VERIFY_KEY_PREFIX}{{tag}}:other"),
             (*command, f"{VERIFY_KEY_PREFIX}untagged"),

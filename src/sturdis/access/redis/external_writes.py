@@ -18,14 +18,14 @@ class ExternalWriteTracker(AbstractContextManager["ExternalWriteTracker"]):
         address: The server's address, for the subscriber's connection.
     """
 
-    def __init__(self, link: RedisConnection, address: Address) -> None:
-        self._link = link
-        self._writer = link.call("CLIENT", "ID")
+    def __init__(self, conn: RedisConnection, address: Address) -> None:
+        self._conn = conn
+        self._writer = conn.call("CLIENT", "ID")
         self._listener = RedisConnection(address)
         listener = self._listener.call("CLIENT", "ID")
         subscribed = self._listener.call("SUBSCRIBE", CHANNEL)
         tracking_on = ("CLIENT", "TRACKING", "ON", "BCAST", "NOLOOP", "REDIRECT")
-        enabled = link.call(*tracking_on, listener) if isinstance(listener, int) else None
+        enabled = conn.call(*tracking_on, listener) if isinstance(listener, int) else None
         self._is_known = enabled == b"OK" and not isinstance(subscribed, ErrorReply)
         self._keys: set[bytes] = set()
         self.passing: set[bytes] = set()
@@ -45,7 +45,7 @@ class ExternalWriteTracker(AbstractContextManager["ExternalWriteTracker"]):
     def _drain(self) -> bool:
         """Read pending invalidations; return whether every change was reported by key."""
         # The link has reconnected, which ended the tracking.
-        if self._link.call("CLIENT", "ID") != self._writer:
+        if self._conn.call("CLIENT", "ID") != self._writer:
             return False
         self._listener.send(("PING",))
         while isinstance(message := self._listener.receive(), tuple) and message[0] == b"message":

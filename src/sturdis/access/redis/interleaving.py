@@ -48,45 +48,45 @@ class _Request(NamedTuple):
 
 
 def map_interleaved(
-    link: Connection,
+    conn: Connection,
     read: Callable[[_Item], _Result],
     items: Iterable[_Item],
     max_tasks: int = MAX_TASKS,
 ) -> list[_Result]:
     """Return `[read(item) for item in items]`, sharing round trips between the calls.
 
-    `items` is consumed lazily, and may itself read from `link`. Calls may be nested. The first
+    `items` is consumed lazily, and may itself read from `conn`. Calls may be nested. The first
     exception cancels the other tasks and is raised.
     """
-    return _Scheduler(link, max_tasks).run(partial(read, item) for item in items)
+    return _Scheduler(conn, max_tasks).run(partial(read, item) for item in items)
 
 
 def read_both(
-    link: Connection, first: Callable[[], _Result], second: Callable[[], _Other]
+    conn: Connection, first: Callable[[], _Result], second: Callable[[], _Other]
 ) -> tuple[_Result, _Other]:
     """Return `first(), second()`, sharing round trips between them."""
-    first_result, second_result = _Scheduler(link, MAX_TASKS).run((first, second))
+    first_result, second_result = _Scheduler(conn, MAX_TASKS).run((first, second))
     return first_result, second_result
 
 
-def read_batches(link: Connection, batches: Iterable[Sequence[Command]]) -> list[list[Reply]]:
+def read_batches(conn: Connection, batches: Iterable[Sequence[Command]]) -> list[list[Reply]]:
     """Like `execute_batches`, but needs fewer round trips for thousands of read commands."""
     all_batches = [*batches]
     groups = split_by_size([*map(len, all_batches)], MAX_PIPELINE_COMMANDS)
-    replies = map_interleaved(link, lambda group: execute_batches(link, all_batches[group]), groups)
+    replies = map_interleaved(conn, lambda group: execute_batches(conn, all_batches[group]), groups)
     return [*chain.from_iterable(replies)]
 
 
-def wait_until(link: Connection, is_ready: Callable[[], bool]) -> None:
+def wait_until(conn: Connection, is_ready: Callable[[], bool]) -> None:
     """Suspend the running task until another task has made `is_ready` true."""
-    submit = current_task.get_submit(link)
+    submit = current_task.get_submit(conn)
     while submit and not is_ready():
         submit((), 0)
 
 
 class _Scheduler:
-    def __init__(self, link: Connection, max_tasks: int) -> None:
-        self._link = link
+    def __init__(self, conn: Connection, max_tasks: int) -> None:
+        self._conn = conn
         self._max_tasks = max_tasks
         self._main = getcurrent()
         self._runnable: deque[tuple[greenlet, Sequence[Reply]]] = deque()
@@ -112,7 +112,7 @@ class _Scheduler:
     def _start_task(self, function: Callable[[], None]) -> None:
         task = greenlet(lambda _replies: function(), self._main)
         context = copy_context()
-        context.run(current_task.CURRENT_TASK.set, (self._link, self._submit))
+        context.run(current_task.CURRENT_TASK.set, (self._conn, self._submit))
         task.gr_context = context
         self._runnable.append((task, ()))
 
@@ -143,7 +143,7 @@ class _Scheduler:
         requests = self._select_requests()
         commands = [command for request in requests for command in request.commands]
         measured_bytes = sum(request.measured_bytes for request in requests)
-        replies = iter(budget.send(self._link, commands, measured_bytes, reads=True))
+        replies = iter(budget.send(self._conn, commands, measured_bytes, reads=True))
         for request in requests:
             self._runnable.append((request.task, [*islice(replies, len(request.commands))]))
             self._requests.popleft()
@@ -152,8 +152,8 @@ class _Scheduler:
         pending_bytes = sum(request.total_bytes for request in self._requests)
         if len(self._requests) == 1 or pending_bytes <= MIN_BYTES:
             return [*self._requests]
-        budget.load_client_limit(self._link, pending_bytes)
-        free_bytes = float(budget.reply_limits(self._link).batch)
+        budget.load_client_limit(self._conn, pending_bytes)
+        free_bytes = float(budget.reply_limits(self._conn).batch)
         free_commands = MAX_MERGED_COMMANDS
         selected: list[_Request] = []
         for request in self._requests:

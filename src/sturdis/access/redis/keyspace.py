@@ -7,19 +7,19 @@ from sturdis.access.redis.client import RedisConnection, execute_pipeline, info
 from sturdis.model.facts import Unavailable
 
 
-def list_databases(link: RedisConnection) -> list[int | None]:
+def list_databases(conn: RedisConnection) -> list[int | None]:
     """List the non-empty databases, starting with None for the connection's default.
 
     If INFO is rejected, only the connection's own database is returned.
     """
-    keyspace_info = info(link, "keyspace")
+    keyspace_info = info(conn, "keyspace")
     names = () if isinstance(keyspace_info, Unavailable) else keyspace_info
     numbers = (int(name.removeprefix("db")) for name in names if name.startswith("db"))
-    return [None, *(number for number in numbers if number != link.db)]
+    return [None, *(number for number in numbers if number != conn.db)]
 
 
 @contextmanager
-def using_database(link: RedisConnection, db: int | None) -> Iterator[None]:
+def using_database(conn: RedisConnection, db: int | None) -> Iterator[None]:
     """Temporarily select a database. If `db` is None, keep the current database.
 
     Blocks can be nested. An inner block returns to the database of the enclosing one.
@@ -30,12 +30,12 @@ def using_database(link: RedisConnection, db: int | None) -> Iterator[None]:
     if db is None:
         yield
         return
-    execute_pipeline(link, [("SELECT", db)])
+    execute_pipeline(conn, [("SELECT", db)])
     # Blocks in generators can end in any order.
     block = object()
-    link.temporary_dbs[block] = db
+    conn.temporary_dbs[block] = db
     try:
         yield
     finally:
-        del link.temporary_dbs[block]
-        link.call("SELECT", next(reversed(link.temporary_dbs.values()), link.db))
+        del conn.temporary_dbs[block]
+        conn.call("SELECT", next(reversed(conn.temporary_dbs.values()), conn.db))

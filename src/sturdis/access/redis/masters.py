@@ -20,35 +20,35 @@ _T = TypeVar("_T")
 
 
 class Masters(AbstractContextManager["Masters"]):
-    """A connection to each master of the deployment that `link` is connected to.
+    """A connection to each master of the deployment that `conn` is connected to.
 
     Keyless commands (SCAN, INFO, CLIENT LIST, our scripts) are never redirected, so each master
     must be queried directly. A master that fails is dropped and recorded in `failures`. The caller
-    is responsible for closing `link`. With `one_node`, only that node is used.
+    is responsible for closing `conn`. With `one_node`, only that node is used.
 
     Raises:
-        TargetError: The server for `link` does not respond.
+        TargetError: The server for `conn` does not respond.
     """
 
-    def __init__(self, link: RedisConnection, *, one_node: bool = False) -> None:
-        self.entry = link
-        self.links: dict[str, RedisConnection] = {}
+    def __init__(self, conn: RedisConnection, *, one_node: bool = False) -> None:
+        self.entry = conn
+        self.conns: dict[str, RedisConnection] = {}
         """Reachable masters by HOST:PORT. A standalone server uses an empty string as its key."""
         self.failures: dict[str, str] = {}
         """Error messages for unavailable masters, keyed by HOST:PORT."""
         self._slots: slots.SlotMap | None = None
         self.unlisted = 0
         """Number of `failures` not tied to a master (unassigned slots, CLUSTER NODES denied)."""
-        self.is_cluster = not one_node and _is_in_cluster(link)
+        self.is_cluster = not one_node and _is_in_cluster(conn)
         if self.is_cluster:
             self._connect()
         else:
-            self.links[""] = link
+            self.conns[""] = conn
 
     def __exit__(self, *_error: object) -> None:
-        for link in self.links.values():
-            if link is not self.entry:
-                link.close()
+        for conn in self.conns.values():
+            if conn is not self.entry:
+                conn.close()
 
     @cached_property
     def is_replica(self) -> bool:
@@ -59,12 +59,12 @@ class Masters(AbstractContextManager["Masters"]):
     @property
     def count(self) -> int:
         """The total number of masters, including failed ones."""
-        return len(self.links) + len(self.failures) - self.unlisted
+        return len(self.conns) + len(self.failures) - self.unlisted
 
     def get_master_name(self, queue: Queue) -> str:
         """Return the name of the master that has a queue's keys."""
         node = self._slots and self._slots.find_master(queue.key("meta"))
-        return node.address if node else next(iter(self.links), "")
+        return node.address if node else next(iter(self.conns), "")
 
     def owns_queue(self, name: str, queue: Queue) -> bool:
         """Return whether the given master stores a queue's keys."""
@@ -81,7 +81,7 @@ class Masters(AbstractContextManager["Masters"]):
             TargetError: `target.unreachable` if the master has failed.
         """
         name = self.get_master_name(queue)
-        if name not in self.links:
+        if name not in self.conns:
             raise TargetError(
                 "target.unreachable",
                 f"{queue} is stored on a cluster master that is unavailable",
@@ -89,14 +89,14 @@ class Masters(AbstractContextManager["Masters"]):
                 do="run the command from a machine that can reach the addresses listed by "
                 "CLUSTER NODES",
             )
-        return self.links[name]
+        return self.conns[name]
 
     def split(self, queues: Iterable[Queue]) -> dict[str, list[Queue]]:
         """Group queues by master, omitting queues whose master has failed.
 
         A queue without a hash tag has its keys spread across all masters.
         """
-        by_master: dict[str, list[Queue]] = {name: [] for name in self.links}
+        by_master: dict[str, list[Queue]] = {name: [] for name in self.conns}
         for queue in queues:
             if not (self.is_cluster and self.failures) or slots.extract_hash_tag(queue.base):
                 by_master.get(self.get_master_name(queue), []).append(queue)
@@ -107,8 +107,8 @@ class Masters(AbstractContextManager["Masters"]):
     ) -> Iterator[tuple[str, RedisConnection, list[Queue]]]:
         """Yield (name, connection, queues) for each master that owns any of the queues."""
         for name, master_queues in self.split(queues).items():
-            if master_queues and name in self.links:
-                yield name, self.links[name], master_queues
+            if master_queues and name in self.conns:
+                yield name, self.conns[name], master_queues
 
     def group_by_location(
         self, values: Mapping[Queue, _T]
@@ -117,7 +117,7 @@ class Masters(AbstractContextManager["Masters"]):
         groups: dict[tuple[RedisConnection, int | None], dict[Queue, _T]] = {}
         for queue, value in values.items():
             groups.setdefault((self.get_connection(queue), queue.db), {})[queue] = value
-        return ((link, db, group) for (link, db), group in groups.items())
+        return ((conn, db, group) for (conn, db), group in groups.items())
 
     def execute_per_queue(
         self, commands: Mapping[Queue, Sequence[Command]]
@@ -128,9 +128,9 @@ class Masters(AbstractContextManager["Masters"]):
             RefusedError: A command was refused.
         """
         replies: dict[Queue, list[Reply]] = {}
-        for link, db, group in self.group_by_location(commands):
-            with using_database(link, db):
-                replies.update(zip(group, execute_batches(link, group.values()), strict=True))
+        for conn, db, group in self.group_by_location(commands):
+            with using_database(conn, db):
+                replies.update(zip(group, execute_batches(conn, group.values()), strict=True))
         return replies
 
     @contextmanager
@@ -143,19 +143,19 @@ class Masters(AbstractContextManager["Masters"]):
             TargetError: The standalone server or last remaining master does not respond.
             RefusedError: That server rejects a command.
         """
-        link = self.links[name]
+        conn = self.conns[name]
         try:
-            yield link
+            yield conn
         except (AccessError, RefusedError, TargetError) as error:
-            if len(self.links) == 1:
+            if len(self.conns) == 1:
                 if isinstance(error, RefusedError) and self.failures:  # the cause of CLUSTERDOWN
                     message = "; ".join((str(error), *self.failures.values()))
                     raise RefusedError(message, server_text=error.server_text) from error
                 raise
             self.failures[name] = _format_failure(name, error)
-            del self.links[name]
-            if link is not self.entry:
-                link.close()
+            del self.conns[name]
+            if conn is not self.entry:
+                conn.close()
 
     def _connect(self) -> None:
         entry_address = self.entry.address
@@ -165,24 +165,24 @@ class Masters(AbstractContextManager["Masters"]):
             if why := unreached.pop(str(address.without_login()), ""):
                 self.failures[node.address] = f"cannot reach master {node.address} ({why})"
             elif address == entry_address or address not in reached:
-                self.links[node.address] = self.entry
+                self.conns[node.address] = self.entry
             else:
                 try:
-                    self.links[node.address] = ClusterLink(address)
+                    self.conns[node.address] = ClusterLink(address)
                 except (AccessError, TargetError) as error:
                     self.failures[node.address] = _format_failure(node.address, error)
         self.unlisted = len(unreached)
         self.failures |= {part: f"{part}: {why}" for part, why in unreached.items()}
         if self._slots is None:
-            self.links[""] = self.entry
+            self.conns[""] = self.entry
 
 
-def _is_in_cluster(link: RedisConnection) -> bool:
-    if isinstance(link, ClusterLink):
+def _is_in_cluster(conn: RedisConnection) -> bool:
+    if isinstance(conn, ClusterLink):
         return True
-    fields = info(link, "cluster")
+    fields = info(conn, "cluster")
     reports_cluster = not isinstance(fields, Unavailable) and fields.get("cluster_enabled") == "1"
-    return reports_cluster and not emulates_cluster(link)
+    return reports_cluster and not emulates_cluster(conn)
 
 
 def _format_failure(name: str, error: AccessError | RefusedError | TargetError) -> str:

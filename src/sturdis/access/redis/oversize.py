@@ -62,9 +62,9 @@ class SplittingSender:
     """
 
     def __init__(
-        self, link: Connection, info: Mapping[str, str], *, may_be_large: bool, only_reads: bool
+        self, conn: Connection, info: Mapping[str, str], *, may_be_large: bool, only_reads: bool
     ) -> None:
-        self._link = link
+        self._conn = conn
         self._info = info
         self._may_be_large = may_be_large
         self._only_reads = only_reads
@@ -77,7 +77,7 @@ class SplittingSender:
             TargetError: The connection failed for a reason other than reply size.
         """
         try:
-            replies = self._link.call_all(commands)
+            replies = self._conn.call_all(commands)
         except TargetError as error:
             if error.code != "target.lost" or not self._can_repeat(commands):
                 raise
@@ -92,11 +92,11 @@ class SplittingSender:
     def _reconnect_and_retry(
         self, commands: Sequence[Command], error: TargetError, *, is_last_try: bool
     ) -> list[Reply]:
-        link = self._link
+        conn = self._conn
         before = self._info
-        if not (isinstance(link, _Reopenable) and before.get("run_id")):
+        if not (isinstance(conn, _Reopenable) and before.get("run_id")):
             raise error
-        self._info = _reconnect_and_read_info(link)
+        self._info = _reconnect_and_read_info(conn)
         # After a restart or a failover, the caller must learn that the data may have changed.
         is_same_process = self._info.get("run_id") == before["run_id"]
         is_confirmed = any(
@@ -104,7 +104,7 @@ class SplittingSender:
             for counter in _DISCONNECT_COUNTERS
         )
         if not is_same_process or not (is_confirmed or self._may_be_large):
-            link.close()
+            conn.close()
             raise error
 
         # Without confirmation, the network may be to blame. A second failure rules that out.
@@ -124,10 +124,10 @@ class SplittingSender:
         )
 
 
-def _reconnect_and_read_info(link: _Reopenable) -> dict[str, str]:
+def _reconnect_and_read_info(conn: _Reopenable) -> dict[str, str]:
     """Reconnect and return the INFO fields, or an empty dict on failure."""
     try:
-        return infos.parse(as_text(link.call_all([("INFO",)])[0])) if link.reopen() else {}
+        return infos.parse(as_text(conn.call_all([("INFO",)])[0])) if conn.reopen() else {}
     except SturdisError:
         return {}
 

@@ -28,7 +28,7 @@ class RangePage(NamedTuple):
     """Whether the key may have entries after these."""
 
 
-def read_first_page(link: Connection, command: Command) -> RangePage:
+def read_first_page(conn: Connection, command: Command) -> RangePage:
     """Read the first page of an LRANGE, or of an XRANGE or XREVRANGE with a COUNT.
 
     The values of an oversized event are truncated. See `Event.is_truncated`.
@@ -39,15 +39,15 @@ def read_first_page(link: Connection, command: Command) -> RangePage:
     """
     name, key, first, last = command[:4]
     max_entries = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
-    reply_budget = budget.get_budget(link)
+    reply_budget = budget.get_budget(conn)
     while reply_budget.script_commands:
         script_command, *fallback_commands = reply_budget.script_commands
-        limits = budget.reply_limits(link)
+        limits = budget.reply_limits(conn)
         # The script holds a second copy of what it returns.
         entry_bytes = int(min(MAX_REPLY_BYTES, limits.item / 2, reply_budget.largest_entry))
         page_bytes = min(PAGE_BYTES, limits.batch, entry_bytes)
         arguments = (1, key, name, first, last, max_entries, page_bytes, entry_bytes)
-        (page,) = budget.send(link, [(script_command, SCRIPT, *arguments)], reads=True)
+        (page,) = budget.send(conn, [(script_command, SCRIPT, *arguments)], reads=True)
         if page is budget.REPLY_TOO_LARGE:
             if entry_bytes <= MIN_BYTES:
                 raise ReplyTooLargeError(command)
@@ -62,7 +62,7 @@ def read_first_page(link: Connection, command: Command) -> RangePage:
                 return RangePage((), has_more=False)
         reply_budget.script_commands = tuple(fallback_commands)
     single = ("LINDEX", key, first) if name == "LRANGE" else (*command[:-1], 1)
-    (reply,) = execute_pipeline(link, [single])
+    (reply,) = execute_pipeline(conn, [single])
     if isinstance(reply, bytes):
         reply = (reply,)
     return (

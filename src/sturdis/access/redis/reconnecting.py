@@ -31,7 +31,7 @@ class ReconnectingConnection:
 
     def __init__(self, address: Address) -> None:
         self._address = address
-        self._link: RedisConnection | None = None
+        self._conn: RedisConnection | None = None
         self._lock = threading.Lock()
 
     def call_all(self, commands: Sequence[Command]) -> list[Reply]:
@@ -55,11 +55,11 @@ class ReconnectingConnection:
     def _send(self, commands: Sequence[Command]) -> Sequence[Reply]:
         from sturdis.access.redis.client import RedisConnection
 
-        was_connected = self._link is not None
+        was_connected = self._conn is not None
         try:
-            if self._link is None:
-                self._link = RedisConnection(self._address, reply_seconds=REPLY_TIMEOUT_SECONDS)
-            return self._link.call_all(commands)
+            if self._conn is None:
+                self._conn = RedisConnection(self._address, reply_seconds=REPLY_TIMEOUT_SECONDS)
+            return self._conn.call_all(commands)
         except SturdisError as error:
             self._disconnect()
             if was_connected and error.code == "target.lost":
@@ -68,7 +68,7 @@ class ReconnectingConnection:
             raise
 
     def _disconnect(self) -> None:
-        if self._link is not None:
-            self._link.close()
-        self._link = None
+        if self._conn is not None:
+            self._conn.close()
+        self._conn = None
         budget.reset_budget(self)

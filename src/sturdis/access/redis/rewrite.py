@@ -24,9 +24,9 @@ def poll_rewrite(look: InfoReader) -> Iterator[dict[str, str]]:
 
 
 def rewrite_and_wait(
-    link: RedisConnection,
+    conn: RedisConnection,
     look: InfoReader,
-    tell: Callable[[dict[str, str]], None] = lambda _info: None,
+    on_progress: Callable[[dict[str, str]], None] = lambda _info: None,
 ) -> str:
     """Rewrite the AOF and wait. Return the error if it is rejected, otherwise "".
 
@@ -34,15 +34,15 @@ def rewrite_and_wait(
     started. Check INFO to see whether the rewrite succeeded.
 
     Args:
-        link: A connection to the server.
+        conn: A connection to the server.
         look: Returns the current INFO fields.
-        tell: Called with the INFO fields while the rewrite runs.
+        on_progress: Called with the INFO fields while the rewrite runs.
     """
-    while "already in progress" in (reply := as_text(link.call("BGREWRITEAOF"))):
-        _wait_for_rewrite(look, tell)
+    while "already in progress" in (reply := as_text(conn.call("BGREWRITEAOF"))):
+        _wait_for_rewrite(look, on_progress)
     if not reply.startswith("Background"):
         return reply
-    _wait_for_rewrite(look, tell)
+    _wait_for_rewrite(look, on_progress)
     return ""
 
 

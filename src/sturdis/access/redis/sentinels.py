@@ -26,24 +26,24 @@ class SentinelConnections:
 
     def __init__(self, master_name: str, sentinels: Sequence[Address]) -> None:
         self._name = master_name
-        self._links = [ReconnectingConnection(address) for address in sentinels]
+        self._conns = [ReconnectingConnection(address) for address in sentinels]
 
     def master(self) -> tuple[str, int] | None:
         """Return the master's host and port, or None if no sentinel responds."""
-        views = (query_master(partial(_try_command, link), self._name) for link in self._links)
+        views = (query_master(partial(_try_command, conn), self._name) for conn in self._conns)
         return get_host_and_port(choose_master(views))
 
     def has_quorum(self) -> bool:
         """Return whether every sentinel reports a quorum for failover (CKQUORUM)."""
         command = ("SENTINEL", "CKQUORUM", self._name)
         return all(
-            replies.as_text(_try_command(link, *command)).startswith("OK") for link in self._links
+            replies.as_text(_try_command(conn, *command)).startswith("OK") for conn in self._conns
         )
 
     def close(self) -> None:
         """Close the connections."""
-        for link in self._links:
-            link.close()
+        for conn in self._conns:
+            conn.close()
 
 
 def query_master(call: Callable[..., Reply], master_name: str) -> dict[str, str]:
@@ -97,15 +97,15 @@ def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
         return found, found.running.at.sentinels
     with RedisConnection(
         client.resolve_credentials(found.address), life_seconds=client.MAX_CONNECTION_SECONDS
-    ) as link:
-        if not is_sentinel(client.info(link)):
+    ) as conn:
+        if not is_sentinel(client.info(conn)):
             return found, None
-        masters = link.call("SENTINEL", "MASTERS")
+        masters = conn.call("SENTINEL", "MASTERS")
         if not isinstance(masters, tuple) or len(masters) != 1:
             return found, None
         (master,) = map(parse_fields, masters)
-        master = query_master(link.call, master["name"]) or master
-        peer_replies = link.call("SENTINEL", "SENTINELS", master["name"])
+        master = query_master(conn.call, master["name"]) or master
+        peer_replies = conn.call("SENTINEL", "SENTINELS", master["name"])
     peers = map(_parse_address, map(parse_fields, replies.as_array(peer_replies)))
     sentinels = Sentinels(master["name"], (found.address.without_login(), *peers))
     master_address = _parse_address(master)
@@ -201,10 +201,10 @@ def query_sentinel(
 def _read_views(
     name: str, address: Address, master_name: str, reply_seconds: float
 ) -> tuple[SentinelView, tuple[ReplicaView, ...]]:
-    with RedisConnection(client.resolve_credentials(address), reply_seconds=reply_seconds) as link:
-        master_fields = query_master(link.call, master_name)
-        quorum_reply = replies.as_text(link.call("SENTINEL", "CKQUORUM", master_name))
-        entries = replies.as_array(link.call("SENTINEL", "REPLICAS", master_name))
+    with RedisConnection(client.resolve_credentials(address), reply_seconds=reply_seconds) as conn:
+        master_fields = query_master(conn.call, master_name)
+        quorum_reply = replies.as_text(conn.call("SENTINEL", "CKQUORUM", master_name))
+        entries = replies.as_array(conn.call("SENTINEL", "REPLICAS", master_name))
     master = f"{master_fields['ip']}:{master_fields['port']}" if "ip" in master_fields else ""
     # Skip backup processes, which replicate with port 0 and stay in the sentinels' lists forever.
     replicas = tuple(
@@ -241,9 +241,9 @@ def _parse_address(entry: Mapping[str, str]) -> Address:
     return Address(entry.get("ip", ""), replies.get_int_field(entry, "port"))
 
 
-def _try_command(link: ReconnectingConnection, *command: str) -> Reply:
+def _try_command(conn: ReconnectingConnection, *command: str) -> Reply:
     try:
-        (reply,) = link.call_all([command])
+        (reply,) = conn.call_all([command])
     except SturdisError:
         return None
     return reply

@@ -11,7 +11,7 @@ MAX_NETWORK_SECONDS = 15.0
 """Maximum latency that is excluded per connection, so that a check over any link ends."""
 
 
-def get_work_time(link: RedisConnection) -> float:
+def get_work_time(conn: RedisConnection) -> float:
     """Return the monotonic time, less the latency of the connection's round trips so far."""
-    network_seconds = link.round_trips * link.round_trip_seconds
+    network_seconds = conn.round_trips * conn.round_trip_seconds
     return time.monotonic() - min(MAX_NETWORK_SECONDS, network_seconds)

@@ -87,7 +87,9 @@ def log_command(
     period = _parse_period(since, until)
     text = "Reading the backup"
     with track_task(output, text) as show:
-        scope = log.LogScope(*period, lambda done, total: show(text, done, total, "segments"))
+        scope = log.LogScope(
+            *period, lambda completed, total: show(text, completed, total, "segments")
+        )
         entries = (
             log.iter_bulk_deletions(store, scope)
             if accidents

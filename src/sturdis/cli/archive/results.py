@@ -130,8 +130,8 @@ def _format_problems(points: Iterable[RestorePointInfo]) -> Iterator[str]:
 def verify(output: Output, backup: Backup) -> int:
     """Read every restore point in full, print the verdicts, and return the exit status."""
 
-    def show_progress(done: int, total: int) -> None:
-        progress.show("Reading the backup", done, total, "segments")
+    def show_progress(completed: int, total: int) -> None:
+        progress.show("Reading the backup", completed, total, "segments")
 
     points = [*backup.verify(show_progress)]
     unread = sum(bool(point.unknown) for point in points)
@@ -182,12 +182,12 @@ def prune(
     output: Output,
     backup: Backup,
     days: float,
-    agree: Callable[[ExpiredObjects], None],
+    confirm: Callable[[ExpiredObjects], None],
     *,
     dry_run: bool,
 ) -> ExpiredObjects:
     """Remove restore points older than `days`, and print the warnings about retained ones."""
-    result = backup.prune(days, agree, dry_run=dry_run)
+    result = backup.prune(days, confirm, dry_run=dry_run)
     for warning in result.warnings:
         what, _newline, advice = warning.partition("\n")
         output.warning(what.removesuffix(":"), do=advice)

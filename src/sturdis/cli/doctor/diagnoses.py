@@ -48,7 +48,9 @@ def result_to_dict(result: Diagnoses) -> dict[str, object]:
         "accepted": [finding_to_dict(diagnosis) for diagnosis in result.accepted],
         "accepted_unseen": [missing.reason for missing in result.accepted_unseen],
         "other_errors": [asdict(error) for error in result.other_errors],
-        "facts": [{"place": place or None, "fact": fact} for place, fact in result.facts],
+        "facts": [
+            {"place": queue_label or None, "fact": fact} for queue_label, fact in result.facts
+        ],
         "notes": list(result.notes),
         "next": []
         if result.has_active_problem
@@ -56,11 +58,11 @@ def result_to_dict(result: Diagnoses) -> dict[str, object]:
         "coverage": None if result.coverage is None else result.coverage.to_dict(),
         "queues": [_queue_to_dict(state) for state in result.states],
         "concerns": [
-            {"place": concern.place or None, "status": concern.status}
+            {"place": concern.queue_label or None, "status": concern.status}
             for concern in result.concerns
         ],
         "timeline": [
-            {"at": round(moment.at, 3), "place": moment.place or None, "event": moment.event}
+            {"at": round(moment.at, 3), "place": moment.queue_label or None, "event": moment.event}
             for moment in sorted(result.timeline, key=lambda moment: moment.at)
         ],
     }

@@ -77,7 +77,7 @@ def format_conclusion(problem: DiagnosedProblem, answer: ReportSummary) -> str:
     explanation = fold[0].explanation
     summary = format_sentence(explanation.summary)
     if len(_get_queue_names(fold, answer)) > 1:
-        summary = format_sentence(f"in {answer.name(fold[0].place)}, {explanation.summary}")
+        summary = format_sentence(f"in {answer.name(fold[0].queue_label)}, {explanation.summary}")
     details = Explanation(
         causes=explanation.get_causes(Likelihood.LIKELY), steps=select_first_step(explanation.steps)
     )
@@ -160,7 +160,9 @@ def _drop_printed_steps(steps: Steps, parent: Diagnosis) -> Iterator[Step]:
 
 
 def _get_queue_names(fold: FindingGroup, answer: ReportSummary) -> list[str]:
-    return list(dict.fromkeys(answer.name(finding.place) for finding in fold if finding.queue))
+    return list(
+        dict.fromkeys(answer.name(finding.queue_label) for finding in fold if finding.queue)
+    )
 
 
 def _merge_evidence(findings: Sequence[Diagnosis], answer: ReportSummary) -> Explanation:
@@ -174,7 +176,7 @@ def _merge_evidence(findings: Sequence[Diagnosis], answer: ReportSummary) -> Exp
         return distinct.pop()
     items = []
     for finding in findings:
-        subject = answer.name(finding.place) if has_several_queues else ""
+        subject = answer.name(finding.queue_label) if has_several_queues else ""
         items.append(finding.explanation.revise(subject=subject).seen)
     return Explanation(listing=tuple(dict.fromkeys(items)))
 

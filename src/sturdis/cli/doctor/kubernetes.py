@@ -43,9 +43,9 @@ def mark_node_off(
             cluster,
             spec,
             node=node,
-            agree=confirm,
+            confirm=confirm,
             waiting=line.show,
-            done=lambda step: plans.print_completed_step(output, step),
+            on_step=lambda step: plans.print_completed_step(output, step),
         )
     except run.DryRunExit:
         return plans.report_dry_run(output, confirmed_plans[0].target, [str(confirmed_plans[0])])

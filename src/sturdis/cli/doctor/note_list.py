@@ -21,8 +21,8 @@ def format_notes(notes: Iterable[Note], summary: ReportSummary, *, verbose: bool
         if not (verbose or summary.needs_details(note)):
             explanation = explanation.revise(impact="", causes=(), steps=())
         names = by_kind.setdefault(note.kind, {}).setdefault(explanation, [])
-        if note.place:
-            names.append(neutralize_commands(summary.name(note.place)))
+        if note.queue_label:
+            names.append(neutralize_commands(summary.name(note.queue_label)))
 
     by_queues: dict[str, list[Explanation]] = {}
     for variants in by_kind.values():

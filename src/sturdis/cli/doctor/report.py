@@ -33,8 +33,12 @@ def format_report(result: Diagnoses, *, verbose: bool) -> str:
     log_gaps = [gap for gap in result.unseen if {OTHER_ERRORS_ID, UNKNOWN_ERRORS_ID} & set(gap.ids)]
     gaps = [gap for gap in result.unseen if gap not in log_gaps]
     notes = result.all_notes
-    queue_notes = format_notes((note for note in notes if note.place), summary, verbose=verbose)
-    other_notes = format_notes((note for note in notes if not note.place), summary, verbose=verbose)
+    queue_notes = format_notes(
+        (note for note in notes if note.queue_label), summary, verbose=verbose
+    )
+    other_notes = format_notes(
+        (note for note in notes if not note.queue_label), summary, verbose=verbose
+    )
     # After a loss, the restore command must not scroll away below a table of empty queues.
     is_loss = bool(summary.problems and summary.problems[0].first.losses)
     opening = (
@@ -47,7 +51,7 @@ def format_report(result: Diagnoses, *, verbose: bool) -> str:
         _format_section("Notes", other_notes),
     ]
     # With a server-level concern, a note explains the headline, so notes come first.
-    has_server_concern = any(not concern.place for concern in result.concerns)
+    has_server_concern = any(not concern.queue_label for concern in result.concerns)
     return screen.join_sections(
         summary.format_headline(),
         *opening,

@@ -74,7 +74,7 @@ class ReportSummary:
         self.statuses = _collect_queue_statuses(result)
         """The status of each queue that has a problem or needs attention, worst first."""
         self._problem_queues = {
-            finding.place for finding in result.found if finding.is_active_problem
+            finding.queue_label for finding in result.found if finding.is_active_problem
         } - {""}
         queues = {*result.queues, *(state.queue for state in result.states)}
         self._queue_count = len({*map(str, queues), *self.statuses})
@@ -85,9 +85,9 @@ class ReportSummary:
         """The number of queues without a finding that might have one in their unchecked part."""
         self._short_names = _build_short_names(queues)
 
-    def name(self, place: str) -> str:
+    def name(self, queue_label: str) -> str:
         """Return a queue's display name, omitting the default prefix if unambiguous."""
-        return self._short_names.get(place, place)
+        return self._short_names.get(queue_label, queue_label)
 
     @property
     def open_issues(self) -> list[DiagnosedProblem]:
@@ -153,7 +153,7 @@ class ReportSummary:
 
     def _format_title(self, finding: Diagnosis) -> str:
         return (
-            f"{self.name(finding.place)}: {finding.what}"
+            f"{self.name(finding.queue_label)}: {finding.what}"
             if finding.queue
             else capitalize(finding.what)
         )
@@ -208,7 +208,9 @@ class ReportSummary:
     def _iter_caveats(self) -> Iterator[str]:
         """Yield the caveats to append to an otherwise healthy headline."""
         result = self.result
-        yield from dict.fromkeys(concern.status for concern in result.concerns if not concern.place)
+        yield from dict.fromkeys(
+            concern.status for concern in result.concerns if not concern.queue_label
+        )
         if count := len(self.statuses.keys() - set(result.doubtful)):
             yield f"{self._format_queue_ratio(count)} {'needs' if count == 1 else 'need'} attention"
         if self._partly_checked:
@@ -229,7 +231,9 @@ class ReportSummary:
         parts = [pluralize(len(self.problems), "problem") if self.problems else "no problems found"]
         if attention := len(self.statuses.keys() - self._problem_queues):
             parts.append(f"{pluralize(attention, 'queue needs', 'queues need')} attention")
-        if server_concerns := {concern.status for concern in result.concerns if not concern.place}:
+        if server_concerns := {
+            concern.status for concern in result.concerns if not concern.queue_label
+        }:
             parts.append(pluralize(len(server_concerns), "possible problem"))
         if self.warnings:
             parts.append(pluralize(len(self.warnings), "warning"))
@@ -307,14 +311,14 @@ class ReportSummary:
         """Return the status of a queue with no findings, allowing for server-wide problems."""
         queue_name = str(state.queue)
         if any(
-            finding.place == queue_name and finding.is_active_problem
+            finding.queue_label == queue_name and finding.is_active_problem
             for finding in self.result.accepted
         ):
             return "ignored"
         if state.is_paused:
             return "paused"
         has_server_problem = any(not problem.first.queue for problem in self.problems)
-        has_server_concern = any(not concern.place for concern in self.result.concerns)
+        has_server_concern = any(not concern.queue_label for concern in self.result.concerns)
         if has_server_problem or has_server_concern:
             return "running" if _is_running(state.last_completion) else "unknown"
         return {"full": "ok", "sampled": "partly checked", "incomplete": "unknown"}[state.checked]
@@ -359,13 +363,13 @@ def _collect_queue_statuses(result: Diagnoses) -> dict[str, str]:
         )
         if finding.queue and is_relevant:
             fallback = "problem" if finding.is_active_problem else "warning"
-            statuses.setdefault(finding.place, get_entry(finding.id).status or fallback)
+            statuses.setdefault(finding.queue_label, get_entry(finding.id).status or fallback)
     for queue_name in result.doubtful:
         statuses.setdefault(queue_name, "may be stuck")
-    ignored = {finding.place for finding in result.accepted if finding.is_active_problem}
+    ignored = {finding.queue_label for finding in result.accepted if finding.is_active_problem}
     for concern in result.concerns:
-        if concern.place and concern.place not in ignored:
-            statuses.setdefault(concern.place, concern.status)
+        if concern.queue_label and concern.queue_label not in ignored:
+            statuses.setdefault(concern.queue_label, concern.status)
     return statuses
 
 

@@ -169,8 +169,8 @@ def enable_aof(
             result = run.enable_append_only(
                 request,
                 spec,
-                agree=change.confirm,
-                done=change.on_step_done,
+                confirm=change.confirm,
+                on_step=change.on_step_done,
                 reached=change.on_connected,
             )
         except run.DryRunExit:
@@ -179,14 +179,14 @@ def enable_aof(
         values = _AppendOnlyJson(
             target=result.facts.target,
             changed=result.seconds > 0,
-            file=result.facts.place,
+            file=result.facts.location,
             kept=[str(path) for path in result.kept],
             seconds=round(result.seconds, 3),
             nodes=[
                 {
                     "target": node.facts.target,
                     "changed": node.seconds > 0,
-                    "file": node.facts.place,
+                    "file": node.facts.location,
                 }
                 for node in result.nodes
             ],
@@ -212,7 +212,7 @@ def _format_aof_enabled(node: "EnableAofResult") -> str:
     return screen.join_lines(
         screen.format_headline(f"Enabled the append-only file on {target}", "green"),
         screen.wrap_paragraph(
-            f"All data was written to {node.facts.place} in {node.seconds:.1f}s."
+            f"All data was written to {node.facts.location} in {node.seconds:.1f}s."
         ),
     )
 
@@ -233,9 +233,9 @@ def repair_aof(
             result = run.heal(
                 request,
                 spec,
-                agree=change.confirm,
+                confirm=change.confirm,
                 reached=change.on_connected,
-                done=change.on_step_done,
+                on_step=change.on_step_done,
             )
         except run.DryRunExit:
             return change.report_dry_run(_HealJson)
@@ -278,7 +278,7 @@ def free_memory(
             result = run.free_memory(
                 request,
                 spec,
-                agree=change.confirm,
+                confirm=change.confirm,
                 reached=change.on_connected,
                 searching=change.on_scan_progress,
                 deleted=change.on_deleted,

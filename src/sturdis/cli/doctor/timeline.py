@@ -35,7 +35,9 @@ def format_timeline(summary: ReportSummary, *, verbose: bool) -> str:
         (
             summary.format_time(event.at),
             format_duration(max(0, now - event.at)) if now else "",
-            f"{summary.name(event.place)}: {event.event}" if event.place else event.event,
+            f"{summary.name(event.queue_label)}: {event.event}"
+            if event.queue_label
+            else event.event,
         )
         for event in sorted(events, key=lambda event: event.at)
     )
@@ -49,15 +51,19 @@ def _select_events(summary: ReportSummary) -> list[TimelineEntry]:
     queue_names = list(summary.statuses)[:MAX_TIMELINE_QUEUES]
     if not queue_names:  # a server problem is most visible in the most recently active queue
         newest_first = sorted(timeline, key=lambda event: -event.at)
-        queue_names = [event.place for event in newest_first if event.place][:1]
-    return [event for event in timeline if event.place in ("", *queue_names)]
+        queue_names = [event.queue_label for event in newest_first if event.queue_label][:1]
+    return [event for event in timeline if event.queue_label in ("", *queue_names)]
 
 
 def _began_with_restart(finding: Diagnosis, events: Sequence[TimelineEntry]) -> bool:
     """Return whether a queue worked until Redis or a worker restarted, and not since."""
     if finding.since is None:
         return False
-    related = [event for event in events if not finding.queue or event.place in ("", finding.place)]
+    related = [
+        event
+        for event in events
+        if not finding.queue or event.queue_label in ("", finding.queue_label)
+    ]
     completions = [event.at for event in related if event.kind == "completion"]
     return bool(completions) and any(
         event.kind == "start"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from sturdis.cli.queues.options import ServerOptions, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -31,11 +31,16 @@ from sturdis.errors import TargetError
     metavar="DIR",
     help="Load bull-board from DIR/node_modules (default: the current directory).",
 )
-@server_options
+@add_server_options
 @json_option
 @click.pass_obj
 def board(
-    output: Output, port: int, writes: bool, modules: Path, target: str | None, place: ServerOptions
+    output: Output,
+    port: int,
+    writes: bool,
+    modules: Path,
+    target: str | None,
+    server_options: ServerOptions,
 ) -> None:
     """Browse queues and jobs in the bull-board web UI.
 
@@ -46,7 +51,7 @@ def board(
     from sturdis.queues import board as serving
 
     command = serving.build_command(modules)
-    with place.connect(output, target, "queues board", reads_only=not writes) as server:
+    with server_options.connect(output, target, "queues board", reads_only=not writes) as server:
         if server.unreached:
             raise TargetError(
                 "target.cluster",

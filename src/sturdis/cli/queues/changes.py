@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli.queues.coverage import exit_code_for_write, format_gaps, search_progress
-from sturdis.cli.queues.options import ServerOptions, queues_argument, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options, queues_argument
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import progress, rerun, screen
 from sturdis.cli.shared.options import AGE, Command, dry_run_option, json_option, yes_option
@@ -53,8 +53,8 @@ class ChangeOptions:
         return self.export or choose_directory() / name
 
 
-def change_options(command: Command, *, deletes: bool = True) -> Command:
-    """Add the `ChangeOptions` options to a command, passed as its `how` argument.
+def add_change_options(command: Command, *, deletes: bool = True) -> Command:
+    """Add the `ChangeOptions` options to a command, passed as its `change_options` argument.
 
     If `deletes` is false, the export options are still accepted but hidden from the help.
     """
@@ -68,8 +68,8 @@ def change_options(command: Command, *, deletes: bool = True) -> Command:
         yes: bool,
         **options: Any,
     ) -> Any:
-        how = ChangeOptions(export, not no_export, dry_run, yes)
-        return command(*arguments, how=how, **options)
+        change_options = ChangeOptions(export, not no_export, dry_run, yes)
+        return command(*arguments, change_options=change_options, **options)
 
     options = (
         click.option(
@@ -92,7 +92,7 @@ def change_options(command: Command, *, deletes: bool = True) -> Command:
     return functools.reduce(lambda inner, option: option(inner), reversed(options), wrapper)
 
 
-def confirm_change(how: ChangeOptions, refused: str) -> None:
+def confirm_change(change_options: ChangeOptions, refused: str) -> None:
     """Ask the user to confirm the plan, unless `--yes` was given.
 
     Raises:
@@ -100,21 +100,21 @@ def confirm_change(how: ChangeOptions, refused: str) -> None:
     """
     cli_output.confirm(
         "Continue?",
-        yes=how.yes,
+        yes=change_options.yes,
         refused=refused,
         do=f"to continue without a prompt, add --yes:\n  {rerun.suggest_rerun('--yes')}",
     )
 
 
-def choose_export_path(output: Output, how: ChangeOptions, task: str) -> Path | None:
+def choose_export_path(output: Output, change_options: ChangeOptions, task: str) -> Path | None:
     """Return the undo file's path, and warn if the file would not outlast a container.
 
     Raises:
         OutputError: `output.file` if the default directory is read-only.
     """
-    path = how.get_export_path(task)
+    path = change_options.get_export_path(task)
     if path is None:
-        if how.export:
+        if change_options.export:
             output.warning(
                 "--export is ignored, so this change cannot be undone",
                 why="--no-export was also given",
@@ -122,7 +122,7 @@ def choose_export_path(output: Output, how: ChangeOptions, task: str) -> Path | 
             )
         return None
     is_read_only = not os.access(".", os.W_OK)
-    if is_read_only and how.export is None:
+    if is_read_only and change_options.export is None:
         raise OutputError(
             "output.file",
             "cannot save the jobs first, so nothing was changed",
@@ -237,8 +237,8 @@ class _CleanOutcome:
 @click.option(
     "--until-free", is_flag=True, help="Stop as soon as memory usage drops to 70% of maxmemory."
 )
-@server_options
-@change_options
+@add_server_options
+@add_change_options
 @json_option
 @queues_argument
 @click.pass_obj
@@ -249,8 +249,8 @@ def clean(
     until_free: bool,
     target: str | None,
     queues: tuple[str, ...],
-    place: ServerOptions,
-    how: ChangeOptions,
+    server_options: ServerOptions,
+    change_options: ChangeOptions,
 ) -> int:
     """Delete old completed jobs and events to free memory.
 
@@ -262,16 +262,20 @@ def clean(
     from sturdis.queues import clean as cleaning
 
     names = [parse_queue_name(queue) for queue in queues]
-    with place.open_connection(output, target, "queues clean", *queues) as (conn, name, commands):
+    with server_options.open_connection(output, target, "queues clean", *queues) as (
+        conn,
+        name,
+        commands,
+    ):
         with search_progress(output, "Looking for old jobs") as on_progress:
             retention = cleaning.Retention(keep, keep_failed)
             plan = cleaning.plan_cleanup(conn, names, retention, progress=on_progress)
-        if how.dry_run or not plan.parts:
+        if change_options.dry_run or not plan.parts:
             text = _format_unapplied_plan(name, plan, retention)
-            return _CleanOutcome(name, plan, text, how.dry_run).report(output)
-        file = choose_export_path(output, how, "clean")
+            return _CleanOutcome(name, plan, text, change_options.dry_run).report(output)
+        file = choose_export_path(output, change_options, "clean")
         output.text(_format_plan(name, plan, file) + "\n", err=True)
-        confirm_change(how, "nothing was deleted")
+        confirm_change(change_options, "nothing was deleted")
         undo_hint = format_undo_hint(commands, file)
         outcome = _clean(
             output,
@@ -313,7 +317,9 @@ def _clean(
             log_entry.update(jobs=totals.jobs, events=totals.events)
             show(_DELETING_MESSAGE, totals.jobs, total_jobs, "jobs")
 
-        cleaned = cleaning.clean(conn, plan, export, done=record_progress, until_free=until_free)
+        cleaned = cleaning.clean(
+            conn, plan, export, on_progress=record_progress, until_free=until_free
+        )
         record_progress(cleaned)
     with Masters(conn) as masters:
         after = memory.get_total_usage(masters)

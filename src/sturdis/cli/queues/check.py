@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.queues.coverage import format_gaps, step_progress
-from sturdis.cli.queues.options import ServerOptions, queues_argument, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options, queues_argument
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.ignore import (
     IgnoreSubject,
@@ -37,7 +37,7 @@ INCOMPLETE_MESSAGE = "The check is incomplete:"
 
 @click.command("check", cls=TargetCommand)
 @ignore_option
-@server_options
+@add_server_options
 @json_option
 @queues_argument
 @click.pass_obj
@@ -45,7 +45,7 @@ def check(
     output: Output,
     target: str | None,
     queues: tuple[str, ...],
-    place: ServerOptions,
+    server_options: ServerOptions,
     ignore: tuple[str, ...] = (),
 ) -> int:
     """Find stuck jobs and leaked keys.
@@ -61,17 +61,19 @@ def check(
 
     names = [*map(parse_queue_name, queues)]
     with (
-        place.connect(output, target, "queues check", *queues, reads_only=True) as connected_server,
+        server_options.connect(
+            output, target, "queues check", *queues, reads_only=True
+        ) as connected_server,
         connected_server.link() as conn,
         scripts.translate_redis_errors(conn, f"cannot read the queues on {connected_server.name}"),
         step_progress(output) as progress,
     ):
         local_rules = (
             connected_server.running.spec.ignore
-            if connected_server.running and not place.spec
+            if connected_server.running and not server_options.spec
             else ()
         )
-        rules = (*collect_ignore_rules(output, ignore, place.spec), *local_rules)
+        rules = (*collect_ignore_rules(output, ignore, server_options.spec), *local_rules)
         measure = checking.can_measure_memory(conn)
         report = checking.check(conn, names=names, measure=measure, progress=progress, ignore=rules)
     server = connected_server.name

@@ -29,17 +29,17 @@ from sturdis.text.units import capitalize, format_duration, make_printable, plur
 
 
 def read_health(
-    link: RedisConnection, detail: QueueDetail
+    conn: RedisConnection, detail: QueueDetail
 ) -> tuple[list[str], AttemptSummary | None]:
     """Return a queue's facts, including the normal ones that `doctor` omits, and its attempts."""
     sample = QueueSample(**asdict(detail.snapshot))
     facts = []
     history = None
     with suppress(RefusedError):
-        history = observe_history.read_histories(link, [sample]).get(sample.queue)
-        sizes = measure_jobs(link, [sample]).get(sample.queue)
+        history = observe_history.read_histories(conn, [sample]).get(sample.queue)
+        sizes = measure_jobs(conn, [sample]).get(sample.queue)
         samples = QueueSamples(sample, sample, history=history, is_examined=False, sizes=sizes)
-        samples = add_sizes_and_schedulers(link, samples)
+        samples = add_sizes_and_schedulers(conn, samples)
         facts = [fact for fact, _is_unusual in iter_queue_facts(samples)]
     return facts, summarize_attempts(history) if history else None
 

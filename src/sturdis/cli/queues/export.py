@@ -8,7 +8,7 @@ import click
 
 from sturdis import errors
 from sturdis.cli.queues.coverage import format_gaps
-from sturdis.cli.queues.options import ServerOptions, queues_argument, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options, queues_argument
 from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -35,12 +35,16 @@ MAX_QUEUES_SHOWN = 5
     metavar="FILE",
     help="Write the export to this file, which must not exist yet.",
 )
-@server_options
+@add_server_options
 @json_option
 @queues_argument
 @click.pass_obj
 def export(
-    output: Output, file: Path, target: str | None, queues: tuple[str, ...], place: ServerOptions
+    output: Output,
+    file: Path,
+    target: str | None,
+    queues: tuple[str, ...],
+    server_options: ServerOptions,
 ) -> int:
     """Export queues and their jobs to a file.
 
@@ -55,15 +59,15 @@ def export(
     names = [parse_queue_name(queue) for queue in queues]
     subcommand = ("queues export", *queues, "--output", str(file))
     with (
-        place.open_connection(output, target, *subcommand, reads_only=True) as (
-            link,
+        server_options.open_connection(output, target, *subcommand, reads_only=True) as (
+            conn,
             server,
             _commands,
         ),
         progress.track_task(output, "Exporting") as show,
     ):
         export_result = export_run.export(
-            link,
+            conn,
             file,
             names,
             server=server,

@@ -13,7 +13,7 @@ import click
 
 from sturdis.cli.queues.changes import (
     ChangeOptions,
-    change_options,
+    add_change_options,
     choose_export_path,
     confirm_change,
     format_undo_hint,
@@ -34,9 +34,9 @@ from sturdis.cli.queues.job_plans import (
 )
 from sturdis.cli.queues.options import (
     ServerOptions,
+    add_server_options,
     bullmq_version_option,
     queue_argument,
-    server_options,
 )
 from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.options import json_option
@@ -76,7 +76,7 @@ DEFAULT_LIMIT = 100
     metavar="N",
     help=f"Maximum number of jobs to show (default: {DEFAULT_LIMIT}).",
 )
-@server_options
+@add_server_options
 @json_option
 @click.argument("queue", required=False, metavar="[QUEUE]")
 @click.pass_obj
@@ -86,7 +86,7 @@ def find(
     limit: int,
     target: str | None,
     queue: str | None,
-    place: ServerOptions,
+    server_options: ServerOptions,
 ) -> int:
     """Search for jobs by data, error, name or age.
 
@@ -99,24 +99,26 @@ def find(
     search = what.to_search(STATES)
     unevaluated = finding.UnevaluatedJobs()
     if queue is None:
-        return _find_in_all_queues(output, search, limit, target=target, place=place)
+        return _find_in_all_queues(
+            output, search, limit, target=target, server_options=server_options
+        )
     with (
-        place.open_connection(output, target, "queues find", queue, reads_only=True) as (
-            link,
+        server_options.open_connection(output, target, "queues find", queue, reads_only=True) as (
+            conn,
             _name,
             _commands,
         ),
         _track_search_progress(output) as counter,
     ):
         jobs = finding.find_jobs(
-            link,
+            conn,
             queue=parse_queue_name(queue),
             search=search,
             searched=counter.update,
             unevaluated=unevaluated,
         )
         matches = finding.load_full_jobs(
-            link, parse_queue_name(queue), list(islice(jobs, limit)), unevaluated
+            conn, parse_queue_name(queue), list(islice(jobs, limit)), unevaluated
         )
     if output.json:
         jobs_found = [_serialize_match(parse_queue_name(queue), match) for match in matches]
@@ -142,7 +144,11 @@ def find(
 
 
 def _find_in_all_queues(
-    output: Output, search: "JobSearch", limit: int, target: str | None, place: ServerOptions
+    output: Output,
+    search: "JobSearch",
+    limit: int,
+    target: str | None,
+    server_options: ServerOptions,
 ) -> int:
     from sturdis.access.bullmq import discovery
     from sturdis.access.redis.masters import Masters
@@ -150,12 +156,12 @@ def _find_in_all_queues(
 
     unevaluated = finding.UnevaluatedJobs()
     with (
-        place.open_connection(output, target, "queues find", reads_only=True) as (
-            link,
+        server_options.open_connection(output, target, "queues find", reads_only=True) as (
+            conn,
             server,
             _commands,
         ),
-        Masters(link) as masters,
+        Masters(conn) as masters,
     ):
         with search_progress(output, "looking for queues") as on_progress:
             snapshots, coverage = discovery.find_queues(masters, progress=on_progress)
@@ -268,8 +274,8 @@ def _track_search_progress(output: Output) -> Iterator[_SearchCounter]:
     is_flag=True,
     help="Reset the attempt counters, so the jobs get all their attempts again.",
 )
-@server_options
-@functools.partial(change_options, deletes=False)
+@add_server_options
+@functools.partial(add_change_options, deletes=False)
 @bullmq_version_option
 @json_option
 @queue_argument
@@ -280,8 +286,8 @@ def retry(
     what: SearchOptions,
     target: str | None,
     queue: str,
-    place: ServerOptions,
-    how: ChangeOptions,
+    server_options: ServerOptions,
+    change_options: ChangeOptions,
     release: int | None,
     ids: Sequence[str] = (),
     *,
@@ -299,8 +305,8 @@ def retry(
         name=queue,
         search=search,
         target=target,
-        place=place,
-        options=how,
+        server_options=server_options,
+        options=change_options,
         version=release,
         resets=reset_attempts,
     )
@@ -308,8 +314,8 @@ def retry(
 
 @click.command("promote", cls=TargetCommand)
 @search_options(STATES_BY_ACTION["promote"])
-@server_options
-@functools.partial(change_options, deletes=False)
+@add_server_options
+@functools.partial(add_change_options, deletes=False)
 @bullmq_version_option
 @json_option
 @queue_argument
@@ -320,8 +326,8 @@ def promote(
     what: SearchOptions,
     target: str | None,
     queue: str,
-    place: ServerOptions,
-    how: ChangeOptions,
+    server_options: ServerOptions,
+    change_options: ChangeOptions,
     release: int | None,
     ids: Sequence[str] = (),
 ) -> int:
@@ -336,16 +342,16 @@ def promote(
         name=queue,
         search=what.to_search((), ids),
         target=target,
-        place=place,
-        options=how,
+        server_options=server_options,
+        options=change_options,
         version=release,
     )
 
 
 @click.command("remove", cls=TargetCommand)
 @search_options(STATES_BY_ACTION["remove"])
-@server_options
-@change_options
+@add_server_options
+@add_change_options
 @json_option
 @queue_argument
 @ids_argument
@@ -355,8 +361,8 @@ def remove(
     what: SearchOptions,
     target: str | None,
     queue: str,
-    place: ServerOptions,
-    how: ChangeOptions,
+    server_options: ServerOptions,
+    change_options: ChangeOptions,
     ids: Sequence[str] = (),
 ) -> int:
     """Remove jobs by ID or filter.
@@ -371,8 +377,8 @@ def remove(
         name=queue,
         search=what.to_search((), ids),
         target=target,
-        place=place,
-        options=how,
+        server_options=server_options,
+        options=change_options,
     )
 
 
@@ -382,7 +388,7 @@ def _run_job_action(
     name: str,
     search: "JobSearch",
     target: str | None,
-    place: ServerOptions,
+    server_options: ServerOptions,
     options: ChangeOptions,
     version: int | None = None,
     *,
@@ -396,14 +402,14 @@ def _run_job_action(
 
     queue = parse_queue_name(name)
     search = replace(search, states=change_rules.get_search_states(action, search))
-    with place.open_connection(output, target, f"queues {action}", name) as (
-        link,
+    with server_options.open_connection(output, target, f"queues {action}", name) as (
+        conn,
         server,
         commands,
     ):
         with _track_search_progress(output) as counter:
             plan = change_rules.plan_change(
-                link,
+                conn,
                 queue,
                 action,
                 search,
@@ -416,7 +422,7 @@ def _run_job_action(
             text = screen.join_sections(format_plan(plan, None), note)
             outcome = _ActionOutcome(server, plan, len(search.ids), plan.stayed, options.dry_run)
             return outcome.report(output, text)
-        change_rules.require_known_version(link, plan)
+        change_rules.require_known_version(conn, plan)
         is_exported = change_rules.should_export(action, is_requested=options.export is not None)
         file = choose_export_path(output, options, action) if is_exported else None
         output.text(format_plan(plan, file) + "\n", err=True)
@@ -435,7 +441,7 @@ def _run_job_action(
                 bar(label, total, plan.selected.count, "jobs")
 
             total = change_rules.execute(
-                link,
+                conn,
                 plan,
                 file,
                 server=server,

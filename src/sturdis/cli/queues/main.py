@@ -23,7 +23,7 @@ from sturdis.cli.queues import repair as queue_repair
 from sturdis.cli.queues import restore as queue_restore
 from sturdis.cli.queues.coverage import exit_code_for_read, search_progress
 from sturdis.cli.queues.group import QueuesGroup
-from sturdis.cli.queues.options import ServerOptions, queue_argument, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options, queue_argument
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -80,11 +80,11 @@ for task in (
     is_flag=True,
     help="Search every key without a time limit, and show more than 20 queues.",
 )
-@server_options
+@add_server_options
 @json_option
 @click.pass_obj
 def list_queues(
-    output: Output, watch: bool, shows_all: bool, target: str | None, place: ServerOptions
+    output: Output, watch: bool, shows_all: bool, target: str | None, server_options: ServerOptions
 ) -> int:
     """List all queues, with problems first.
 
@@ -96,7 +96,7 @@ def list_queues(
     from sturdis.queues import run
 
     seconds = math.inf if shows_all else run.SEARCH_TIMEOUT_SECONDS
-    with place.connect(output, target, "queues", reads_only=True) as server:
+    with server_options.connect(output, target, "queues", reads_only=True) as server:
         if watch:
             on_interrupted = functools.partial(_warn_about_retry, output)
             tables = run.watch_server(
@@ -127,13 +127,17 @@ def _warn_about_retry(output: Output, error: errors.TargetError) -> None:
 
 
 @command.command("show", cls=TargetCommand)
-@server_options
+@add_server_options
 @json_option
 @queue_argument
 @click.argument("job", required=False, metavar="[ID]")
 @click.pass_obj
 def show(
-    output: Output, target: str | None, queue: str, place: ServerOptions, job: str | None = None
+    output: Output,
+    target: str | None,
+    queue: str,
+    server_options: ServerOptions,
+    job: str | None = None,
 ) -> None:
     """Show the details of a queue or a job.
 
@@ -146,20 +150,20 @@ def show(
     from sturdis.model.bullmq import queues
     from sturdis.queues import detail, lookup
 
-    with place.open_connection(output, target, "queues show", queue, reads_only=True) as (
-        link,
+    with server_options.open_connection(output, target, "queues show", queue, reads_only=True) as (
+        conn,
         _name,
         commands,
     ):
         if job is not None:
-            job_info = lookup.inspect_job(link, queues.parse_queue_name(queue), os.fsencode(job))
+            job_info = lookup.inspect_job(conn, queues.parse_queue_name(queue), os.fsencode(job))
             if output.json:
                 output.print_json(queue_job.job_to_dict(job_info))
             else:
                 output.text(queue_job.format_job(job_info))
             return
-        queue_info = detail.inspect_queue(link, queues.parse_queue_name(queue))
-        facts, attempts = queue_detail.read_health(link, queue_info)
+        queue_info = detail.inspect_queue(conn, queues.parse_queue_name(queue))
+        facts, attempts = queue_detail.read_health(conn, queue_info)
     if output.json:
         health = {"facts": facts, "attempts": attempts_to_dict(attempts)}
         output.print_json(queue_detail.queue_to_dict(queue_info, commands) | health)

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.queues.coverage import exit_code_for_read, format_gaps, step_progress
-from sturdis.cli.queues.options import ServerOptions, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -38,11 +38,11 @@ MAX_ROWS_SHOWN = 30
     is_flag=True,
     help="Measure every key instead of a sample, without a time limit.",
 )
-@server_options
+@add_server_options
 @json_option
 @click.pass_obj
 def memory(
-    output: Output, target: str | None, place: ServerOptions, *, reads_all: bool = False
+    output: Output, target: str | None, server_options: ServerOptions, *, reads_all: bool = False
 ) -> int:
     """Show what is using the server's memory.
 
@@ -55,19 +55,19 @@ def memory(
     from sturdis.queues.check import run as check
 
     budget = check.CheckBudget() if reads_all else check.CheckBudget(SCAN_TIMEOUT_SECONDS)
-    with place.open_connection(output, target, "queues memory", reads_only=True) as (
-        link,
+    with server_options.open_connection(output, target, "queues memory", reads_only=True) as (
+        conn,
         name,
         commands,
     ):
         with step_progress(output, "Measuring memory") as progress:
-            report = check.check(link, budget, measure=True, progress=progress)
-        if not check.can_measure_memory(link):
+            report = check.check(conn, budget, measure=True, progress=progress)
+        if not check.can_measure_memory(conn):
             output.warning(
                 "the server rejected MEMORY USAGE, so sizes are estimated from the contents of "
                 "the keys"
             )
-        with Masters(link) as masters:
+        with Masters(conn) as masters:
             usage = measuring.get_total_usage(masters)
     coverage = report.coverage
     shares = report.shares

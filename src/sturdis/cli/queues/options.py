@@ -121,14 +121,14 @@ class ServerOptions:
             yield conn, server.name, server.commands
 
 
-def server_options(command: Command) -> Command:
-    """Add the `ServerOptions` options to a command, passed as its `place` argument."""
+def add_server_options(command: Command) -> Command:
+    """Add the `ServerOptions` options to a command, passed as its `server_options` argument."""
     spec = spec_option()
     return cluster_options(spec(connection_options(pass_server_options(command))))
 
 
 def pass_server_options(command: Command) -> Command:
-    """Bundle server options that a command declares itself into its `place` argument."""
+    """Bundle server options that a command declares itself into its `server_options` argument."""
 
     @functools.wraps(command)
     def wrapper(
@@ -140,7 +140,7 @@ def pass_server_options(command: Command) -> Command:
         **options: Any,
     ) -> Any:
         server_opts = ServerOptions(spec_file, environment, where, reach)
-        return command(*arguments, place=server_opts, **options)
+        return command(*arguments, server_options=server_opts, **options)
 
     return wrapper
 

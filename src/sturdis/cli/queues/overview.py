@@ -42,13 +42,13 @@ _PROBLEM_STYLES = {
 
 
 def format_overview(
-    server: str, overview: QueueTable, most: int | None, commands: Commands = DEFAULT_COMMANDS
+    server: str, overview: QueueTable, limit: int | None, commands: Commands = DEFAULT_COMMANDS
 ) -> str:
-    """Format the queue overview, limiting the table to `most` rows."""
+    """Format the queue overview, limiting the table to `limit` rows."""
     if overview.coverage.nodes > 1:
         server += f" (a Redis Cluster with {overview.coverage.nodes} masters)"
     notes = screen.join_lines(
-        *_iter_notes(overview, len(overview.rows[most:]) if most else 0, commands)
+        *_iter_notes(overview, len(overview.rows[limit:]) if limit else 0, commands)
     )
     if not overview.rows:
         headline = f"No BullMQ queues found on {server}"
@@ -57,8 +57,8 @@ def format_overview(
         return screen.join_sections(screen.format_headline(headline), notes)
     return screen.join_sections(
         _format_headline(server, overview.rows),
-        _format_table(overview.rows, most),
-        screen.join_lines(_format_totals(overview.rows), *_format_problems(overview.rows, most)),
+        _format_table(overview.rows, limit),
+        screen.join_lines(_format_totals(overview.rows), *_format_problems(overview.rows, limit)),
         notes,
     )
 

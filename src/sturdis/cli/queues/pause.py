@@ -5,9 +5,9 @@ import click
 from sturdis.cli.queues.changes import log_change, queue_name_fields
 from sturdis.cli.queues.options import (
     ServerOptions,
+    add_server_options,
     bullmq_version_option,
     queue_argument,
-    server_options,
 )
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
@@ -25,7 +25,7 @@ from sturdis.errors import CHECK_FAILED, OK
     help="Record a reason for the pause, shown in the queue list.",
 )
 @bullmq_version_option
-@server_options
+@add_server_options
 @json_option
 @queue_argument
 @click.pass_obj
@@ -35,7 +35,7 @@ def pause(
     release: int | None,
     target: str | None,
     queue: str,
-    place: ServerOptions,
+    server_options: ServerOptions,
 ) -> None:
     """Pause a queue.
 
@@ -49,12 +49,16 @@ def pause(
     from sturdis.queues import change_rules
 
     parsed_queue = parse_queue_name(queue)
-    with place.open_connection(output, target, "queues pause", queue) as (link, server, commands):
+    with server_options.open_connection(output, target, "queues pause", queue) as (
+        conn,
+        server,
+        commands,
+    ):
         log_entry: dict[str, object] = {"queue": parsed_queue.base, "changed": False, "why": why}
         with log_change(output, "pause", server, log_entry):
-            log_entry["changed"] = change_rules.pause(link, parsed_queue, why, release)
+            log_entry["changed"] = change_rules.pause(conn, parsed_queue, why, release)
         n8n_names = [parsed_queue] if n8n.is_queue_name(parsed_queue.name) else []
-        if any(pausing.may_be_n8n(link, snapshot) for snapshot in snapshot_queues(link, n8n_names)):
+        if any(pausing.may_be_n8n(conn, snapshot) for snapshot in snapshot_queues(conn, n8n_names)):
             output.warning(f"if this is n8n's queue, resume it soon: {n8n.PAUSE_HAZARD}")
     if output.json:
         output.print_json({"target": server, **queue_name_fields(parsed_queue), **log_entry})
@@ -75,7 +79,7 @@ def pause(
 @click.command("resume", cls=TargetCommand)
 @click.option("--restored", is_flag=True, help="Resume all queues that were paused by a restore.")
 @click.option("--force", is_flag=True, help="Resume a queue even if its jobs were migrated.")
-@server_options
+@add_server_options
 @json_option
 @click.argument("queue", metavar="[QUEUE]", required=False)
 @click.pass_obj
@@ -83,7 +87,7 @@ def resume(
     output: Output,
     target: str | None,
     queue: str | None,
-    place: ServerOptions,
+    server_options: ServerOptions,
     *,
     restored: bool = False,
     force: bool = False,
@@ -98,12 +102,16 @@ def resume(
     if restored == (queue is not None):
         raise click.UsageError("Pass either a QUEUE or --restored.")
     if queue is None:
-        return _resume_restored_queues(output, target, place)
+        return _resume_restored_queues(output, target, server_options)
     parsed_queue = parse_queue_name(queue)
-    with place.open_connection(output, target, "queues resume", queue) as (link, server, _commands):
+    with server_options.open_connection(output, target, "queues resume", queue) as (
+        conn,
+        server,
+        _commands,
+    ):
         log_entry: dict[str, object] = {"queue": parsed_queue.base, "changed": False}
         with log_change(output, "resume", server, log_entry):
-            log_entry["changed"] = change_rules.resume(link, parsed_queue, force=force)
+            log_entry["changed"] = change_rules.resume(conn, parsed_queue, force=force)
     text = (
         _format_resumed_message(parsed_queue)
         if log_entry["changed"]
@@ -117,7 +125,9 @@ def _format_resumed_message(queue: object) -> str:
     return screen.format_headline(f"Resumed {queue}", "green")
 
 
-def _resume_restored_queues(output: Output, target: str | None, place: ServerOptions) -> int:
+def _resume_restored_queues(
+    output: Output, target: str | None, server_options: ServerOptions
+) -> int:
     from sturdis.access.bullmq import discovery, pausing
     from sturdis.access.redis import keyspace
     from sturdis.access.redis.masters import Masters
@@ -125,12 +135,12 @@ def _resume_restored_queues(output: Output, target: str | None, place: ServerOpt
 
     resumed = []
     with (
-        place.open_connection(output, target, "queues resume", "--restored") as (
-            link,
+        server_options.open_connection(output, target, "queues resume", "--restored") as (
+            conn,
             server,
             _commands,
         ),
-        Masters(link) as masters,
+        Masters(conn) as masters,
     ):
         snapshots, coverage = discovery.find_queues(masters)
         for queue in (

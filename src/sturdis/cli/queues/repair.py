@@ -8,7 +8,7 @@ from sturdis import errors
 from sturdis.cli.queues import check as queue_check
 from sturdis.cli.queues.changes import (
     ChangeOptions,
-    change_options,
+    add_change_options,
     choose_export_path,
     confirm_change,
     log_change,
@@ -16,9 +16,9 @@ from sturdis.cli.queues.changes import (
 from sturdis.cli.queues.coverage import format_gaps, step_progress
 from sturdis.cli.queues.options import (
     ServerOptions,
+    add_server_options,
     bullmq_version_option,
     queues_argument,
-    server_options,
 )
 from sturdis.cli.shared import progress as live_progress
 from sturdis.cli.shared import screen
@@ -81,9 +81,9 @@ MAX_STEPS_SHOWN = 12
 @click.option(
     "--abandoned", is_flag=True, help="Delete the given queues if they have been idle for a week."
 )
-@change_options
+@add_change_options
 @bullmq_version_option
-@server_options
+@add_server_options
 @json_option
 @queues_argument
 @click.pass_obj
@@ -92,8 +92,8 @@ def repair(
     /,
     target: str | None,
     queues: tuple[str, ...],
-    place: ServerOptions,
-    how: ChangeOptions,
+    server_options: ServerOptions,
+    change_options: ChangeOptions,
     release: int | None,
     **choices: Any,
 ) -> int:
@@ -116,10 +116,14 @@ def repair(
     _require_queue_names(repair_choices, queues)
     names = [*map(parse_queue_name, queues)]
     with (
-        place.open_connection(output, target, "queues repair", *queues) as (link, server, commands),
+        server_options.open_connection(output, target, "queues repair", *queues) as (
+            conn,
+            server,
+            commands,
+        ),
         step_progress(output) as progress,
         check.open_check_session(
-            link, names=names, measure=check.can_measure_memory(link), progress=progress
+            conn, names=names, measure=check.can_measure_memory(conn), progress=progress
         ) as check_result,
     ):
         progress("")
@@ -127,10 +131,10 @@ def repair(
             check_result.report.problems, repair_choices, check_result.report.partial
         )
         outcomes = file = None
-        if plan.steps and not how.dry_run:
-            file = choose_export_path(output, how, "repair")
+        if plan.steps and not change_options.dry_run:
+            file = choose_export_path(output, change_options, "repair")
             output.text(_format_plan(server, plan, file) + "\n", err=True)
-            confirm_change(how, "nothing was changed")
+            confirm_change(change_options, "nothing was changed")
             outcomes = _apply_repairs(
                 output, check_result, plan, file, release=release, server_info=(server, commands)
             )
@@ -144,9 +148,9 @@ def repair(
         outcomes=outcomes,
         file=file,
         server_info=(server, commands),
-        dry_run=how.dry_run,
+        dry_run=change_options.dry_run,
     )
-    is_unrepaired = plan.left or (how.dry_run and plan.steps)
+    is_unrepaired = plan.left or (change_options.dry_run and plan.steps)
     if is_unrepaired or plan.stuck or any(outcome.skipped for outcome in outcomes or ()):
         return errors.CHECK_FAILED
     return errors.OK if check_result.report.is_complete else errors.UNDETERMINED
@@ -211,7 +215,7 @@ def _apply_repairs(
             log_entry["jobs"] = fixed
             show(_REPAIRING_MESSAGE, fixed, total, "fixes")
 
-        return run(check_result, plan, export, release=release, done=record_progress)
+        return run(check_result, plan, export, release=release, on_progress=record_progress)
 
 
 def _format_undo_hint(commands: "Commands", file: "Path") -> str:

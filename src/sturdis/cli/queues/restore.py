@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.cli.queues.options import ServerOptions, bullmq_version_option, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options, bullmq_version_option
 from sturdis.cli.shared import rerun
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 @dry_run_option
 @yes_option
 @bullmq_version_option
-@server_options
+@add_server_options
 @json_option
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 @click.pass_obj
@@ -58,7 +58,7 @@ def restore(
     yes: bool,
     target: str | None,
     file: Path,
-    place: ServerOptions,
+    server_options: ServerOptions,
     **options: Any,
 ) -> int:
     """Restore jobs from an export file.
@@ -81,7 +81,7 @@ def restore(
     source_db = options["source_db"]
     with spinner(f"reading {file}"):
         export = read_summary(file)
-    with place.connect(output, target, "queues restore", str(file)) as server:
+    with server_options.connect(output, target, "queues restore", str(file)) as server:
         # A restore with other options has another plan, which the user has not confirmed.
         typed = rerun.get_command_line().without("--yes", "--dry-run", "--json")
         if not skip_damaged:

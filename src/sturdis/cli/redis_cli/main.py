@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis import errors
-from sturdis.cli.queues.options import ServerOptions, server_options
+from sturdis.cli.queues.options import ServerOptions, add_server_options
 from sturdis.cli.redis_cli.arg_parsing import RedisCliCommand, resolve_target_address
 from sturdis.cli.shared.options import ClusterOptions, json_option
 from sturdis.cli.shared.output import Output
@@ -64,7 +64,7 @@ PER_NODE_COMMANDS = {"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan
     metavar="N",
     help="Database number. You can also use -n N, as in redis-cli (default: from the URL, or 0).",
 )
-@server_options
+@add_server_options
 @json_option
 @click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="[COMMAND…]")
 @click.pass_obj
@@ -76,7 +76,7 @@ def command(
     url: str | None,
     db: int | None,
     words: tuple[str, ...],
-    place: ServerOptions,
+    server_options: ServerOptions,
 ) -> int:
     """Run a Redis command, or open an interactive prompt.
 
@@ -89,12 +89,14 @@ def command(
     if not words and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise click.MissingParameter(param_hint="COMMAND…", param_type="argument")
     _reject_streaming_command(words)
-    spec = place.spec
-    where = place.where
+    spec = server_options.spec
+    where = server_options.where
     if where.context is None and db is None and (where.namespace or "").isdecimal():
         db = int(where.namespace or 0)  # redis-cli's -n option
-        place = replace(place, where=ClusterOptions(None, None))
-    request = place.resolve_target(output, resolve_target_address(target, url, host, port), "cli")
+        server_options = replace(server_options, where=ClusterOptions(None, None))
+    request = server_options.resolve_target(
+        output, resolve_target_address(target, url, host, port), "cli"
+    )
     return (
         _send_command(output, request, spec, db=db, args=words)
         if words

@@ -65,7 +65,7 @@ class Prompt:
         """The database that was last selected at the prompt, if any."""
         self._queued: list[Sequence[str]] = []
         """The commands of the open transaction."""
-        self._link: RedisConnection | None = connect(address, reply_seconds=None)
+        self._conn: RedisConnection | None = connect(address, reply_seconds=None)
 
     def __str__(self) -> str:
         db = f"[{self._address.db}]" if self._address.db else ""
@@ -89,9 +89,9 @@ class Prompt:
         self._close()
 
     def _execute(self, args: Sequence[str]) -> None:
-        if self._link is None:
-            self._link = self._connect(self._address, reply_seconds=None)
-        reply = self._send(self._link, args)
+        if self._conn is None:
+            self._conn = self._connect(self._address, reply_seconds=None)
+        reply = self._send(self._conn, args)
         self._track_database(args, reply)
 
     def _track_database(self, args: Sequence[str], reply: Reply) -> None:
@@ -111,9 +111,9 @@ class Prompt:
         self._address = self._address.with_db(self.selected_db)
 
     def _close(self) -> None:
-        if self._link is not None:
-            self._link.close()
-        self._link = None
+        if self._conn is not None:
+            self._conn.close()
+        self._conn = None
 
 
 def _split_command(line: str) -> list[str]:

@@ -74,8 +74,8 @@ class RestoreJobCounts:
         """The number of jobs listed under "Also restored"."""
         return self.states.total() - self.headline_count + self.held_back
 
-    def format_table(self, most: int) -> str:
-        """Format the jobs counted in the headline as a table of up to `most` queues."""
+    def format_table(self, limit: int) -> str:
+        """Format the jobs counted in the headline as a table of up to `limit` queues."""
         hidden = FINISHED_STATES if self.unfinished else ()
         rows = {
             queue.short_name: visible_counts
@@ -86,7 +86,7 @@ class RestoreJobCounts:
                 }
             )
         }
-        return format_states_table(rows, most)
+        return format_states_table(rows, limit)
 
     def describe_extras(self, schedulers: int, *, has_settings: bool) -> str:
         """Describe the items restored in addition to the jobs counted in the headline."""
@@ -130,10 +130,10 @@ def _find_outcome(
     return next(iter(exact or candidates), None)
 
 
-def format_states_table(by_queue: Mapping[str, Mapping[str, int]], most: int) -> str:
-    """Format job counts as a table of up to `most` queues, with one column per state."""
-    rows = [*by_queue.items()][:most]
-    hidden_queues = [*by_queue.values()][most:]
+def format_states_table(by_queue: Mapping[str, Mapping[str, int]], limit: int) -> str:
+    """Format job counts as a table of up to `limit` queues, with one column per state."""
+    rows = [*by_queue.items()][:limit]
+    hidden_queues = [*by_queue.values()][limit:]
     used_states = {state for _name, counts in rows for state, jobs in counts.items() if jobs}
     states = [
         *(state for state in _STATE_ORDER if state in used_states),

@@ -66,7 +66,7 @@ _NO_FULL_RESTORE_CODES = (
 )
 @click.option(
     "--into",
-    "place",
+    "into",
     metavar="DIR|ADDRESS",
     help="Where to restore: a server, or a new or empty directory. A full restore needs an empty "
     "server.",
@@ -141,7 +141,7 @@ _NO_FULL_RESTORE_CODES = (
 @json_option
 @store_argument
 @click.pass_obj
-def command(output: Output, /, target: str | None, place: str | None, **options: Any) -> int:
+def command(output: Output, /, target: str | None, into: str | None, **options: Any) -> int:
     """Restore lost jobs or a whole server from a backup.
 
     If --into is a live server, Sturdis lists the losses and asks before it restores each one.
@@ -163,16 +163,16 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
 
     ctx = click.get_current_context()
     ctx.with_resource(listings.reusing_listings())
-    if target is not None and place is not None:
+    if target is not None and into is not None:
         raise multiple_targets_error(ctx)
-    is_server = target is not None or "://" in (place or "")
-    place = place if target is None else target
-    uses_env = place is None and backup_env.is_store_from_env(ctx)
+    is_server = target is not None or "://" in (into or "")
+    into = into if target is None else target
+    uses_env = into is None and backup_env.is_store_from_env(ctx)
     reach = dataclasses.replace(options.pop("reach"), prefers_env=uses_env)
     # Cached because it may print warnings and prompt for the password.
-    request = cache(lambda: reach.server(output, place, "restore", options["store"]))
+    request = cache(lambda: reach.server(output, into, "restore", options["store"]))
     opts = RestoreOptions(
-        place=place, is_server=is_server, target=request, uses_env=uses_env, **options
+        into=into, is_server=is_server, target=request, uses_env=uses_env, **options
     )
     requested_point = plan.parse_moment(opts.moment, clock.now_ms())
     has_point = ctx.get_parameter_source("moment") is ParameterSource.COMMANDLINE
@@ -214,7 +214,7 @@ def _validate_loss_options(opts: RestoreOptions, *, has_point: bool) -> None:
             why="--loss restores exactly the jobs of a listed loss, and changes nothing else",
             do=f"remove either --loss or {option}",
         )
-    if opts.place is not None and not opts.is_server:
+    if opts.into is not None and not opts.is_server:
         raise UsageError(
             "usage",
             "--loss cannot be combined with a directory",
@@ -391,7 +391,7 @@ def _resolve_restore_point(
             chains,
             wanted=requested_point,
             queues=(),
-            tell=show_copy_progress,
+            on_progress=show_copy_progress,
             deleted_jobs=deleted_jobs,
         )
     except points.AmbiguousError as error:
@@ -417,7 +417,7 @@ def _require_destination(opts: RestoreOptions) -> None:
             why="existing files in a directory are never replaced",
             do="add --into redis://HOST:PORT, or remove --replace",
         )
-    if opts.place is None and not opts.dry_run:
+    if opts.into is None and not opts.dry_run:
         raise UsageError(
             "usage",
             "no destination was given",
@@ -425,8 +425,8 @@ def _require_destination(opts: RestoreOptions) -> None:
             do="add --into DIR or --into redis://HOST:PORT. To see what would be restored, add "
             "--dry-run",
         )
-    if opts.place is not None and not opts.is_server:
-        reject_address_like_args([opts.place])
+    if opts.into is not None and not opts.is_server:
+        reject_address_like_args([opts.into])
 
 
 def _restore_all(output: Output, opts: RestoreOptions, requested_point: "RequestedPoint") -> int:
@@ -448,10 +448,10 @@ def _restore_all(output: Output, opts: RestoreOptions, requested_point: "Request
         if opts.replace:
             choices = {"yes": opts.yes, "dry_run": opts.dry_run}
             return restore_replace.run(output, request, opts.target(), describe, **choices)
-        if opts.dry_run or opts.place is None:
+        if opts.dry_run or opts.into is None:
             restored = run.preview_restore(request, show_copy_progress)
         else:
-            restored = run.restore(request, Path(opts.place), show_copy_progress)
+            restored = run.restore(request, Path(opts.into), show_copy_progress)
         return _print_result(output, opts, restored, resolved)
 
 
@@ -497,7 +497,7 @@ def _point_to_dict(
 
     from sturdis.cli.restore import point
 
-    result = replace(restored, place="") if opts.dry_run else restored
+    result = replace(restored, destination="") if opts.dry_run else restored
     return point.to_dict(result, resolved, opts.store, is_server=opts.is_server)
 
 

@@ -62,10 +62,10 @@ def correct(
     advice = BackupCommandBuilder.from_server(opts.store, server)
     verdicts = Counter[str]()
     with (
-        (server.without_db() if backup.kind == "stream" else server).link() as link,
-        scripts.translate_redis_errors(link, "cannot read the queues"),
+        (server.without_db() if backup.kind == "stream" else server).link() as conn,
+        scripts.translate_redis_errors(conn, "cannot read the queues"),
     ):
-        report = _refresh(opts, backup, link, report)
+        report = _refresh(opts, backup, conn, report)
         selected = dict.fromkeys(
             difference
             for difference in report.differences
@@ -89,9 +89,9 @@ def correct(
             )
             with spinner("Correcting the queues"):
                 report, verdicts = correcting.correct(
-                    backup.store, report, link, lambda difference, _item: difference in selected
+                    backup.store, report, conn, lambda difference, _item: difference in selected
                 )
-            report = _refresh(opts, backup, link, report)
+            report = _refresh(opts, backup, conn, report)
     verdicts[correcting.UNSAFE_RESUME] += len(unsafe_resumes)
     if not opts.rerun_active:
         verdicts["was active"] = sum(
@@ -120,14 +120,14 @@ def print_remaining(output: Output, backup: Backup, address: str, server: Connec
 
 
 def _refresh(
-    opts: RestoreOptions, backup: Backup, link: RedisConnection, report: RestartReport
+    opts: RestoreOptions, backup: Backup, conn: RedisConnection, report: RestartReport
 ) -> RestartReport:
     with spinner("Comparing the server with the backup"):
         is_incomplete = report.omitted or report.has_failed
-        if is_incomplete and not opts.dry_run and checking.is_compared_server(link, report):
+        if is_incomplete and not opts.dry_run and checking.is_compared_server(conn, report):
             request = sources.ComparisonRequest(opts.store, opts.server)
-            return comparing.compare(backup, report, link, request)
-        return checking.recheck(link, report, is_quick=False)
+            return comparing.compare(backup, report, conn, request)
+        return checking.recheck(conn, report, is_quick=False)
 
 
 def _format_plan(plan: summaries.RestartSummary, *, is_undo: bool) -> str:

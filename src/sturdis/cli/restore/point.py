@@ -42,7 +42,7 @@ def to_dict(
     return {
         **msgspec.to_builtins(replace(restored, gaps=resolved.gaps)),
         **msgspec.to_builtins({"accident": bulk_deletion, "earlier": resolved.earlier}),
-        "target": restored.place if is_server and restored.place else None,
+        "target": restored.destination if is_server and restored.destination else None,
         "other_flushes": other_flushes,
         "doubt": resolved.doubt,
         "store": store,
@@ -59,7 +59,7 @@ def format_plan(restored: RestoreResult, store: str, resolved: ResolvedPoint) ->
     purpose = f"{pause_note} To resume them later, run:"
     pause_note = (
         screen.format_suggestion(purpose, _build_resume_command(restored))
-        if restored.place
+        if restored.destination
         else screen.wrap_paragraph(pause_note)
     )
     return screen.join_sections(
@@ -72,9 +72,9 @@ def format_plan(restored: RestoreResult, store: str, resolved: ResolvedPoint) ->
 def format_result(restored: RestoreResult, program: str | None, *parts: str) -> str:
     """Format the result of a full restore, inserting `parts` before the next steps."""
     steps = []
-    if "://" not in restored.place:
+    if "://" not in restored.destination:
         server_args = () if restored.server else ("--server", program or "PATH")
-        start = DEFAULT_COMMANDS.sturdis("up", "--data", restored.place, *server_args)
+        start = DEFAULT_COMMANDS.sturdis("up", "--data", restored.destination, *server_args)
         steps.append(screen.format_suggestion("Start a server with this data:", start))
     headline = screen.format_headline(f"Restored {_describe_contents(restored)}", "green")
     return screen.join_sections(
@@ -96,7 +96,7 @@ def _name_paused_queues(restored: RestoreResult) -> str:
 
 def _build_resume_command(restored: RestoreResult) -> str:
     login = get_commands().archive_options()
-    target = ("--target", restored.place, *login) if "://" in restored.place else ()
+    target = ("--target", restored.destination, *login) if "://" in restored.destination else ()
     return DEFAULT_COMMANDS.sturdis("queues resume", "--restored", *target)
 
 
@@ -122,7 +122,7 @@ def format_details(restored: RestoreResult, store: str, resolved: ResolvedPoint)
         ("Just before", str(resolved.accident or "")),
         ("Requested", "" if resolved.accident else requested),
         ("Backup", store),
-        ("Destination", restored.described or restored.place),
+        ("Destination", restored.described or restored.destination),
     )
     queues = {units.make_printable(queue): states for queue, states in restored.jobs.items()}
     return screen.join_sections(
@@ -151,7 +151,7 @@ def _iter_caveats(restored: RestoreResult, resolved: ResolvedPoint) -> Iterator[
     if restored.n8n_queues:
         queues = units.format_list(restored.n8n_queues, MAX_QUEUES_SHOWN)
         yield f"Not paused: {queues}, because {n8n.PAUSE_HAZARD}."
-    if "://" in restored.place:
+    if "://" in restored.destination:
         yield "Users and server settings are not restored, because a backup does not contain them."
 
 

@@ -81,9 +81,9 @@ _OUTCOME_MESSAGES = {
 """Message templates, keyed by the reason a job is skipped or restored differently."""
 
 
-def wait_for_archiver(output: Output, store: str, link: RedisConnection) -> bool:
+def wait_for_archiver(output: Output, store: str, conn: RedisConnection) -> bool:
     """Wait for the backup to catch up, or warn and return False if it does not."""
-    return from_stream.wait_for_archiver(open_store(store), link, output.warning)
+    return from_stream.wait_for_archiver(open_store(store), conn, output.warning)
 
 
 def recover(
@@ -282,10 +282,10 @@ def _find_lost_jobs(
     target = earlier_restores.get_target_name(server)
     request = replace(request, target=target, is_read_only=is_read_only)
     with (
-        server.link() as link,
-        scripts.translate_redis_errors(link, f"{server.name} does not allow reading its queues"),
+        server.link() as conn,
+        scripts.translate_redis_errors(conn, f"{server.name} does not allow reading its queues"),
     ):
-        return source.find(request, link, path, show_copy_progress)
+        return source.find(request, conn, path, show_copy_progress)
 
 
 def build_origin(

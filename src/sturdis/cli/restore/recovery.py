@@ -342,7 +342,7 @@ class QueueRestoreSession:
         option = "--all-queues" if opts.all_queues else "--queue"
         conflicts = {
             "--queue": opts.all_queues and opts.queue,
-            "a directory": opts.place is not None and not opts.is_server,
+            "a directory": opts.into is not None and not opts.is_server,
             "--replace": opts.replace,
         }
         for other in (other for other, is_set in conflicts.items() if is_set):

@@ -69,7 +69,7 @@ def run(
         )
 
     result = replacing.replace_data(
-        request, target, agree=confirm, tell=show_copy_progress, on_undo=on_emptied
+        request, target, confirm=confirm, on_progress=show_copy_progress, on_undo=on_emptied
     )
     text = ""
     if not dry_run:
@@ -90,7 +90,7 @@ def run(
     return RestoreCommandResult(
         store=request.store,
         dry_run=dry_run,
-        target=result.restored.place,
+        target=result.restored.destination,
         details=values.pop("restored") | values,
     ).report(output, text)
 

@@ -16,7 +16,7 @@ class RestoreOptions:
 
     store: str
     moment: str
-    place: str | None
+    into: str | None
     """The destination, from --into or the target address."""
     is_server: bool
     loss: Sequence[str]
@@ -34,7 +34,7 @@ class RestoreOptions:
     dry_run: bool
     yes: bool
     target: Callable[[], "TargetRequest"]
-    """Callback that resolves `place` to a server, falling back to the default server."""
+    """Callback that resolves `into` to a server, falling back to the default server."""
     uses_env: bool = False
     """Whether both the backup location and the server come from the environment."""
 

@@ -58,21 +58,21 @@ class FrameRenderer:
     def _measure(self, step: ProgressStep) -> Task:
         """Record a step's progress, resetting the rate if its text changes or progress drops."""
         for task in self._progress.tasks:
-            if task.description != step.text or task.completed > step.done:
+            if task.description != step.text or task.completed > step.completed:
                 self._progress.remove_task(task.id)
         if not self._progress.tasks:
-            self._progress.add_task(step.text, total=None, completed=int(step.done))
+            self._progress.add_task(step.text, total=None, completed=int(step.completed))
         (task,) = self._progress.tasks
         # A new total would reset the rate, and totals grow while an application adds jobs.
         task.total = step.total or None
-        self._progress.update(task.id, completed=step.done)
+        self._progress.update(task.id, completed=step.completed)
         return task
 
 
 def _build_bar(step: ProgressStep) -> ProgressBar:
     return ProgressBar(
         step.total,
-        step.done,
+        step.completed,
         width=BAR_WIDTH,
         style="bright_black",
         complete_style="cyan",
@@ -84,9 +84,9 @@ def _format_stats(step: ProgressStep, task: Task) -> str:
     """Format the progress, rate and remaining time, omitting unknown values."""
     parts = []
     if step.total:
-        parts.append(f"{min(100, 100 * step.done // step.total):.0f}%")
-    elif step.done and step.unit:
-        parts.append(_format_amount(step.done, step.unit))
+        parts.append(f"{min(100, 100 * step.completed // step.total):.0f}%")
+    elif step.completed and step.unit:
+        parts.append(_format_amount(step.completed, step.unit))
     if task.speed and step.unit:
         parts.append(f"{_format_amount(task.speed, step.unit)}/s")
     if step.total and task.time_remaining:

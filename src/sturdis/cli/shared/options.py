@@ -96,7 +96,7 @@ def _get_server_argument() -> str | None:
     """Return the server address given as the target or with `--into`, if any."""
     params = click.get_current_context().params
     target = params.get("target")
-    destination = params.get("place")
+    destination = params.get("into")
     if isinstance(target, str):
         return target
     return destination if isinstance(destination, str) and "://" in destination else None

@@ -37,20 +37,20 @@ LOG_INTERVAL_SECONDS = 10.0
 class ProgressCallback(Protocol):
     """A progress callback with the same signature as `show`."""
 
-    def __call__(self, text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
+    def __call__(self, text: str, completed: float = 0, total: float = 0, unit: str = "") -> None:
         """Report the current progress."""
 
 
-def show(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
+def show(text: str, completed: float = 0, total: float = 0, unit: str = "") -> None:
     """Display a step on the terminal until it is replaced or other output is printed.
 
     Args:
         text: The step label, such as "Exporting". Keep it constant during the step.
-        done: The amount of work completed.
+        completed: The amount of work completed.
         total: The total amount of work. If unknown, a spinner replaces the bar.
         unit: The unit, either "bytes" or a plural noun such as "jobs".
     """
-    live.show(ProgressStep(capitalize(text), done, total, unit))
+    live.show(ProgressStep(capitalize(text), completed, total, unit))
 
 
 @contextlib.contextmanager
@@ -61,20 +61,20 @@ def track_task(output: Output, text: str) -> Iterator[ProgressCallback]:
     """
     next_log = time.monotonic() + LOG_INTERVAL_SECONDS
 
-    def log(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
+    def log(text: str, completed: float = 0, total: float = 0, unit: str = "") -> None:
         nonlocal next_log
         if time.monotonic() >= next_log:
             next_log = time.monotonic() + LOG_INTERVAL_SECONDS
-            output.info(capitalize(text) + _format_amounts(done, total, unit))
+            output.info(capitalize(text) + _format_amounts(completed, total, unit))
 
     with spinner(text):
         yield show if live.is_available() else log
 
 
-def _format_amounts(done: float, total: float, unit: str) -> str:
-    if not (done or total):
+def _format_amounts(completed: float, total: float, unit: str) -> str:
+    if not (completed or total):
         return ""
-    amounts = [int(done), int(total)] if total else [int(done)]
+    amounts = [int(completed), int(total)] if total else [int(completed)]
     if unit == "bytes":
         return ": " + " of ".join(map(human_bytes, amounts))
     return f": {' of '.join(f'{amount:,}' for amount in amounts)} {unit}".rstrip()
@@ -137,7 +137,7 @@ class KubernetesProgress:
 def show_copy_progress(step: "CopyProgress") -> None:
     """Show the progress of a copy, a repair or a restore."""
     # These steps do not report completion, so clear the bar once it is full.
-    if 0 < step.total <= step.done:
+    if 0 < step.total <= step.completed:
         clear()
     else:
-        show(step.doing, step.done, step.total, step.unit)
+        show(step.doing, step.completed, step.total, step.unit)

@@ -7,8 +7,8 @@ class ProgressStep(NamedTuple):
     """The description and progress of the current operation."""
 
     text: str
-    done: float = 0
+    completed: float = 0
     total: float = 0
     """The total amount of work, or 0 if unknown."""
     unit: str = ""
-    """The unit for `done`: "bytes" or a plural such as "jobs". If empty, no rate is shown."""
+    """The unit for `completed`: "bytes" or a plural such as "jobs". If empty, no rate is shown."""

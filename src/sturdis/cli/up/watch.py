@@ -81,8 +81,8 @@ def _run_watcher(
     event = partial(output.print_event, err=bool(request.command))
 
     def show(view: WatchView) -> None:
-        if view.told:
-            message = view.deployment.build_message(view.target, view.told)
+        if view.notices:
+            message = view.deployment.build_message(view.target, view.notices)
             event({"event": "message", **message.to_dict()}, f"{message.body}\n")
 
     with ExitStack() as stack:

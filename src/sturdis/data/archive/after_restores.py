@@ -112,10 +112,10 @@ def summarize_restarts(
         current = report
         if server is not None and report.differences:
             with (
-                server.link() as link,
-                scripts.translate_redis_errors(link, "cannot read the queues"),
+                server.link() as conn,
+                scripts.translate_redis_errors(conn, "cannot read the queues"),
             ):
-                current = checking.recheck(link, report, is_quick=use == "routine")
+                current = checking.recheck(conn, report, is_quick=use == "routine")
         summary = summaries.summarize(current, advice)
         if summary.is_open or any(summary.iter_notes()):
             yield summary

@@ -41,7 +41,7 @@ class StuckCheckResult(Struct, frozen=True):
     """Reasons why the check was incomplete."""
 
 
-def check(link: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
+def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
     """Find parents and schedulers that can never run, without modifying the queues.
 
     Raises:
@@ -49,17 +49,17 @@ def check(link: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
     """
     from sturdis.queues.check.run import CheckBudget, open_check_session
 
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         names = [queue for queue in queues if _has_parents_or_schedulers(masters, queue)]
     if not names:
         return StuckCheckResult()
-    queue_keys = {(queue.base, _resolve_db(link, queue)) for queue in names}
+    queue_keys = {(queue.base, _resolve_db(conn, queue)) for queue in names}
     stuck: dict[StuckItem, None] = {}
     budget = CheckBudget(seconds=CHECK_TIMEOUT_SECONDS, samples_references=False)
-    with open_check_session(link, budget, names) as result:
+    with open_check_session(conn, budget, names) as result:
         for problem in result.report.problems:
             queue = problem.queue
-            db = _resolve_db(link, queue)
+            db = _resolve_db(conn, queue)
             is_stuck = problem.kind in (*flows.BLOCKING_KINDS, ProblemKind.SCHEDULER_DEAD)
             if not is_stuck or (queue.base, db) not in queue_keys:
                 continue
@@ -73,27 +73,27 @@ def check(link: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
         return StuckCheckResult([*stuck], result.report.gaps)
 
 
-def record(store: Store, link: RedisConnection, checked: StuckCheckResult) -> None:
+def record(store: Store, conn: RedisConnection, checked: StuckCheckResult) -> None:
     """Save a check result, along with any jobs still stuck from earlier restores.
 
     Raises:
         ArchiveError: `archive.store`.
     """
     previously_stuck = restores.load_stuck(store)
-    still_stuck = [*_iter_still_stuck(link, previously_stuck)]
-    if still_stuck != [*previously_stuck] and _is_other_server(store, link):
+    still_stuck = [*_iter_still_stuck(conn, previously_stuck)]
+    if still_stuck != [*previously_stuck] and _is_other_server(store, conn):
         still_stuck = [*previously_stuck]  # they may still be stuck on the backed-up server
     currently_stuck = [*dict.fromkeys((*still_stuck, *checked.stuck))]
     if currently_stuck != [*previously_stuck]:
         restores.record_stuck(store, currently_stuck)
 
 
-def _is_other_server(store: Store, link: RedisConnection) -> bool:
+def _is_other_server(store: Store, conn: RedisConnection) -> bool:
     """Return whether a server is known not to be the one that was backed up last."""
     from sturdis.data.archive.ownership import observing
 
     source = observing.read_source(store)
-    info = client.info(link)
+    info = client.info(conn)
     if source is None or not isinstance(info, Mapping):
         return False
     source_ids = {*source.run_ids, *source.replication_ids}
@@ -105,8 +105,8 @@ def find_still_stuck(store: Store, server: ConnectedServer) -> list[StuckItem]:
     """Return the jobs that earlier restores left stuck and that are still stuck."""
     if not (recorded_jobs := restores.load_stuck(store)):
         return []
-    with server.link() as link:
-        return [*_iter_still_stuck(link, recorded_jobs)]
+    with server.link() as conn:
+        return [*_iter_still_stuck(conn, recorded_jobs)]
 
 
 def describe_problems(stuck: Sequence[StuckItem], commands: Commands) -> Iterator[tuple[str, str]]:
@@ -137,22 +137,22 @@ def _format_job_list(stuck: Sequence[StuckItem], noun: str) -> str:
     )
 
 
-def _resolve_db(link: RedisConnection, queue: Queue) -> int:
-    return link.address.db if queue.db is None else queue.db
+def _resolve_db(conn: RedisConnection, queue: Queue) -> int:
+    return conn.address.db if queue.db is None else queue.db
 
 
 def _has_parents_or_schedulers(masters: Masters, queue: Queue) -> bool:
-    with keyspace.using_database(link := masters.get_connection(queue), queue.db):
+    with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
         sizes = execute_pipeline(
-            link, [("ZCARD", queue.key(part)) for part in ("waiting-children", "repeat")]
+            conn, [("ZCARD", queue.key(part)) for part in ("waiting-children", "repeat")]
         )
     return any(sizes)
 
 
 def _iter_still_stuck(
-    link: RedisConnection, recorded_jobs: Sequence[StuckItem]
+    conn: RedisConnection, recorded_jobs: Sequence[StuckItem]
 ) -> Iterator[StuckItem]:
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         for job in recorded_jobs:
             with keyspace.using_database(
                 master := masters.get_connection(job.queue), job.queue.db or 0
@@ -162,17 +162,17 @@ def _iter_still_stuck(
                     yield job
 
 
-def _is_parent_stuck(link: RedisConnection, queue: Queue, parent: bytes) -> bool:
+def _is_parent_stuck(conn: RedisConnection, queue: Queue, parent: bytes) -> bool:
     """Return whether a waiting parent has no children, or a missing or completed child."""
-    return bool(flows.select_blocked_parents(link, queue, [parent]))
+    return bool(flows.select_blocked_parents(conn, queue, [parent]))
 
 
-def _has_no_next_job(link: RedisConnection, queue: Queue, scheduler: bytes) -> bool:
-    (score,) = execute_pipeline(link, [("ZSCORE", queue.key("repeat"), scheduler)])
+def _has_no_next_job(conn: RedisConnection, queue: Queue, scheduler: bytes) -> bool:
+    (score,) = execute_pipeline(conn, [("ZSCORE", queue.key("repeat"), scheduler)])
     if not isinstance(score, bytes):
         return False
-    ids = NextJobFinder(link, queue).find_ids({scheduler: layout.parse_due_time(score)})[scheduler]
+    ids = NextJobFinder(conn, queue).find_ids({scheduler: layout.parse_due_time(score)})[scheduler]
     hashes = execute_pipeline(
-        link, [("HMGET", queue.key(job), "timestamp", "finishedOn") for job in ids]
+        conn, [("HMGET", queue.key(job), "timestamp", "finishedOn") for job in ids]
     )
     return not any(isinstance(job, tuple) and job[0] and not job[1] for job in hashes)

@@ -284,7 +284,7 @@ class Backup(Protocol):
     def find_restart_points(self, since_ms: int) -> list[str]:
         """Return the restore point before each restart since `since_ms`, even without a loss."""
 
-    def verify(self, tell: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
+    def verify(self, on_progress: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
         """Verify each restore point in full, calling `tell(done, total)` with progress."""
 
     def deletions(self, since_ms: int, seconds: float) -> DeletionSearchResult:
@@ -294,11 +294,11 @@ class Backup(Protocol):
         """
 
     def prune(
-        self, days: float, agree: Callable[[ExpiredObjects], None], *, dry_run: bool
+        self, days: float, confirm: Callable[[ExpiredObjects], None], *, dry_run: bool
     ) -> PruneResult:
         """Remove the objects not needed to restore the last `days` days.
 
-        `agree` is called first and can raise an exception to cancel.
+        `confirm` is called first and can raise an exception to cancel.
         """
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> AcknowledgedLosses:

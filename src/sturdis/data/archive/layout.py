@@ -254,7 +254,7 @@ def format_time_ms(time_ms: int) -> str:
 class SegmentObject(Struct, frozen=True, order=True):
     """A stored object containing one segment or several merged segments."""
 
-    place: StreamPosition
+    position: StreamPosition
     """The start position of the object's first segment."""
     count: int = 1
     size: int = 0
@@ -263,15 +263,15 @@ class SegmentObject(Struct, frozen=True, order=True):
     @property
     def number(self) -> int:
         """The sequence number of the first segment."""
-        return self.place.number
+        return self.position.number
 
     @property
     def next_number(self) -> int:
         """The sequence number of the first segment after this object."""
-        return self.place.number + self.count
+        return self.position.number + self.count
 
     def __str__(self) -> str:
-        return f"{self.place}{f'.{self.count}' if self.count > 1 else ''}{SEGMENT_SUFFIX}"
+        return f"{self.position}{f'.{self.count}' if self.count > 1 else ''}{SEGMENT_SUFFIX}"
 
 
 class Chain(Struct, frozen=True):
@@ -297,18 +297,18 @@ class Chain(Struct, frozen=True):
         """Return the full name of a segment object."""
         return f"{self.name}/{stored}"
 
-    def snapshot_name(self, place: StreamPosition) -> str:
+    def snapshot_name(self, position: StreamPosition) -> str:
         """Return the name of a snapshot's object."""
-        return f"{self.name}/{place}{SNAPSHOT_SUFFIX}"
+        return f"{self.name}/{position}{SNAPSHOT_SUFFIX}"
 
-    def record_name(self, place: StreamPosition) -> str:
+    def record_name(self, position: StreamPosition) -> str:
         """Return the name of the object that describes a snapshot."""
-        return f"{self.name}/{place}{RECORD_SUFFIX}"
+        return f"{self.name}/{position}{RECORD_SUFFIX}"
 
     @property
     def last(self) -> StreamPosition:
         """The position of the latest snapshot or segment start, based on object names."""
-        return max((*self.snapshots, *(stored.place for stored in self.segments)))
+        return max((*self.snapshots, *(stored.position for stored in self.segments)))
 
     def find_missing_segments(self) -> tuple[int, ...]:
         """Return the numbers of missing segments before the last stored one."""
@@ -337,11 +337,11 @@ def parse(name: str, size: int = 0) -> ParsedObjectName | None:
         )
     if not (match := _OBJECT_NAME_PATTERN.fullmatch(name)):
         return None
-    place = StreamPosition(
+    position = StreamPosition(
         int(match["number"]), int(match["offset"]), _parse_compact_time(match["time"])
     )
     return ParsedObjectName(
-        match["chain"], match["kind"], SegmentObject(place, int(match["count"] or 1), size)
+        match["chain"], match["kind"], SegmentObject(position, int(match["count"] or 1), size)
     )
 
 
@@ -385,8 +385,10 @@ def _build_chain(name: str, parts: Iterable[ParsedObjectName]) -> Chain:
     }
     for part in parts:
         kinds[part.kind].append(part.stored)
-    records = {stored.place for stored in kinds[RECORD_SUFFIX]}
-    snapshots = sorted(stored.place for stored in kinds[SNAPSHOT_SUFFIX] if stored.place in records)
+    records = {stored.position for stored in kinds[RECORD_SUFFIX]}
+    snapshots = sorted(
+        stored.position for stored in kinds[SNAPSHOT_SUFFIX] if stored.position in records
+    )
     next_number = snapshots[0].number if snapshots else 0
     segments: list[SegmentObject] = []
     for stored in sorted(kinds[SEGMENT_SUFFIX], key=lambda entry: (entry.number, -entry.count)):

@@ -50,7 +50,7 @@ class LogScope(Struct, frozen=True):
 
     def narrow(self, chain: Chain, margin_ms: int = 0) -> Chain:
         """Drop the objects that cannot have a command of the period. A name shows only a start."""
-        starts = [stored.place.time_ms for stored in chain.segments]
+        starts = [stored.position.time_ms for stored in chain.segments]
         first = max(0, sum(start < self.since_ms - margin_ms for start in starts) - 1)
         stop = sum(start <= self.until_ms + margin_ms for start in starts)
         return replace(chain, segments=chain.segments[first:stop])

@@ -369,19 +369,19 @@ def evaluate_queues(
         comparison.survivors or comparison.is_continuous for comparison in queues.values()
     )
     # If the server kept its data, treat these as temporary queues that were obliterated after use.
-    done = {
+    handled = {
         queue
         for queue, comparison in queues.items()
         if comparison.had_only_finished and has_old_data
     }
     was_rolled_back = any(
-        comparison.was_rolled_back for queue, comparison in queues.items() if queue not in done
+        comparison.was_rolled_back for queue, comparison in queues.items() if queue not in handled
     )
     verdicts: dict[Queue, Verdict] = {}
     for queue, comparison in queues.items():
         verdicts[queue], reason = _evaluate_queue(
             comparison,
-            is_done=queue in done,
+            is_done=queue in handled,
             has_old_data=has_old_data,
             any_rolled_back=was_rolled_back,
         )

@@ -44,14 +44,14 @@ class ExpiredObjects(Struct, frozen=True):
 
 
 def prune(
-    address: str, days: float, agree: Callable[[ExpiredObjects], None], *, dry_run: bool = False
+    address: str, days: float, confirm: Callable[[ExpiredObjects], None], *, dry_run: bool = False
 ) -> ExpiredObjects:
     """Remove the objects that are not needed to restore any point of the last `days` days.
 
     Args:
         address: The backup location.
         days: The retention period in days.
-        agree: Called with the plan. It can raise an exception to cancel.
+        confirm: Called with the plan. It can raise an exception to cancel.
         dry_run: Return the plan without removing anything.
 
     Raises:
@@ -59,11 +59,11 @@ def prune(
         ArchiveError: Same as `remove_expired`.
     """
     since = clock.now_ms() - round(days * DAY_MS)
-    return remove_expired(open_store(address), since, agree, dry_run=dry_run)
+    return remove_expired(open_store(address), since, confirm, dry_run=dry_run)
 
 
 def remove_expired(
-    store: Store, since: int, agree: Callable[[ExpiredObjects], None], *, dry_run: bool = False
+    store: Store, since: int, confirm: Callable[[ExpiredObjects], None], *, dry_run: bool = False
 ) -> ExpiredObjects:
     """Remove objects that are not needed to restore to `since` (Unix ms) or later.
 
@@ -124,7 +124,7 @@ def remove_expired(
         for kept in {oldest, retention.oldest_snapshot_to_keep(chains, retained_since) or oldest}:
             for _chunk in segments.read_snapshot(store, *kept, segments.read_record(store, *kept)):
                 pass  # checks its hash
-        agree(plan)
+        confirm(plan)
         if reviewed.losses or reviewed.explained or layout.LOST_JOBS_FILENAME in sizes:
             review.save(store, reviewed)  # the chains that it compared may be about to be removed
         for name in names:

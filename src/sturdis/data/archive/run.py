@@ -208,7 +208,7 @@ def _try_run_archiver(
     try:
         with (
             MaintenanceScheduler(archiver, policy).running() if policy else nullcontext(),
-            send_heartbeats(beat, lambda: archiver.is_healthy, archiver.tell),
+            send_heartbeats(beat, lambda: archiver.is_healthy, archiver.notify),
         ):
             archiver.run(stop)
     except ArchiveError:

@@ -258,13 +258,13 @@ def read_chained(
             number += 1
 
 
-def read_record(store: Store, chain: Chain, place: StreamPosition) -> SnapshotRecord:
+def read_record(store: Store, chain: Chain, position: StreamPosition) -> SnapshotRecord:
     """Read a snapshot's metadata record.
 
     Raises:
         ArchiveError: `archive.damaged` or `archive.store`.
     """
-    name = chain.record_name(place)
+    name = chain.record_name(position)
     try:
         return msgspec.json.decode(
             b"".join(decompress(name, store.read(name))), type=SnapshotRecord
@@ -274,14 +274,14 @@ def read_record(store: Store, chain: Chain, place: StreamPosition) -> SnapshotRe
 
 
 def read_snapshot(
-    store: Store, chain: Chain, place: StreamPosition, record: SnapshotRecord
+    store: Store, chain: Chain, position: StreamPosition, record: SnapshotRecord
 ) -> Iterator[bytes]:
     """Yield a snapshot in chunks and verify its hash at the end.
 
     Raises:
         ArchiveError: `archive.damaged` or `archive.store`.
     """
-    name = chain.snapshot_name(place)
+    name = chain.snapshot_name(position)
     digest = hashlib.sha256()
     for chunk in decompress(name, store.read(name)):
         digest.update(chunk)
@@ -509,7 +509,7 @@ def read_replication_ids(store: Store, chain: Chain, offset: int) -> frozenset[s
     """
     histories = set()
     for stored in reversed(
-        [segment for segment in chain.segments if segment.place.offset <= offset][-2:]
+        [segment for segment in chain.segments if segment.position.offset <= offset][-2:]
     ):
         name = chain.segment_name(stored)
         # Stop early in a merged object. It is verified when its segments are actually used.
@@ -518,7 +518,7 @@ def read_replication_ids(store: Store, chain: Chain, offset: int) -> frozenset[s
                 histories.add(segment.head.history)
             if segment.head.end > offset:
                 break
-        if stored.place.offset < offset:  # so the object before it ends earlier
+        if stored.position.offset < offset:  # so the object before it ends earlier
             break
     for position in chain.snapshots:
         if position.offset == offset:

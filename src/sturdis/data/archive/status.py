@@ -119,15 +119,15 @@ def status(address: str, target: TargetRequest | None) -> StreamStatus:
         return check_status(store, None)
     server = at_address(target, reads_only=True)
     server.require_one_server("archive status", suggest_cluster_backup())
-    with RedisConnection(server.address) as link:
+    with RedisConnection(server.address) as conn:
         return check_status(
-            store, link, advice=BackupCommandBuilder.from_server(str(store), server)
+            store, conn, advice=BackupCommandBuilder.from_server(str(store), server)
         )
 
 
 def check_status(
     store: Store,
-    link: RedisConnection | None,
+    conn: RedisConnection | None,
     name: str = "TARGET",
     *,
     advice: BackupCommandBuilder | None = None,
@@ -139,15 +139,15 @@ def check_status(
     Raises:
         SturdisError: Same as `status`.
     """
-    info = None if link is None else client.info(link, "replication")
+    info = None if conn is None else client.info(conn, "replication")
     archiver = lease.read(store)
     lag_bytes = None
     faults = list[BackupFault]()
-    if link is not None and isinstance(info, Mapping):
-        coverage = wait_for_coverage(store, link, info, get_store_timeout(archiver))
+    if conn is not None and isinstance(info, Mapping):
+        coverage = wait_for_coverage(store, conn, info, get_store_timeout(archiver))
         lag_bytes, faults = _compare(info, coverage, get_store_timeout(archiver))
         if coverage.acknowledged is None:
-            faults += _check_backlog(link)
+            faults += _check_backlog(conn)
     else:
         coverage = _read_coverage(store)
     if isinstance(info, Unavailable):
@@ -174,9 +174,9 @@ def check_status(
         f"{loss}: {loss.format_advice(*advice_args)}" for loss in losses if not loss.unknown
     )
     notes = list(_iter_notes(coverage.newest, losses, archiver))
-    if link is not None and coverage.newest and isinstance(info, Mapping):
+    if conn is not None and coverage.newest and isinstance(info, Mapping):
         was_written = stale_snapshot.was_file_written(store, coverage.chains, info)
-        if risk := stale_snapshot.read_risk(link.address, was_written=was_written):
+        if risk := stale_snapshot.read_risk(conn.address, was_written=was_written):
             notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
     return StreamStatus(
         chain=coverage.newest,
@@ -193,9 +193,9 @@ def check_status(
     )
 
 
-def _check_backlog(link: RedisConnection) -> Iterator[BackupFault]:
+def _check_backlog(conn: RedisConnection) -> Iterator[BackupFault]:
     """Yield a fault if the server lacks the memory for a backup process to attach."""
-    info = client.info(link)
+    info = client.info(conn)
     if not isinstance(info, Unavailable) and (shortfall := backlog.check_backlog_memory(info)):
         reason = f"the backup cannot attach: {shortfall.why}"
         yield BackupFault("no_archiver", f"{reason}. To resume the backup, {shortfall.fix}")
@@ -278,7 +278,7 @@ def _read_coverage(store: Store, acknowledged: int | None = None) -> StreamCover
 
 @listings.reusing_listings()
 def wait_for_coverage(
-    store: Store, link: RedisConnection, info: Mapping[str, str], seconds: float
+    store: Store, conn: RedisConnection, info: Mapping[str, str], seconds: float
 ) -> StreamCoverage:
     """Wait until the backup reaches the offset in `info` or can make no more progress.
 
@@ -292,35 +292,39 @@ def wait_for_coverage(
     deadline = time.monotonic() + seconds
     checked = 0
     while True:
-        offsets = _read_acked_offsets(link, everywhere=checked > 0)
-        done = sum(offset >= end for offset in offsets)
-        is_last = not offsets or time.monotonic() > deadline or checked == done == len(offsets)
-        if done > checked or is_last:
+        offsets = _read_acked_offsets(conn, everywhere=checked > 0)
+        completed = sum(offset >= end for offset in offsets)
+        is_last = not offsets or time.monotonic() > deadline or checked == completed == len(offsets)
+        if completed > checked or is_last:
             coverage = _read_coverage(store, max(offsets, default=None))
-            checked = done
-            if not done or coverage.newest is None or not belongs_to_server(coverage.newest, info):
-                if is_last or done == len(offsets):
+            checked = completed
+            if (
+                not completed
+                or coverage.newest is None
+                or not belongs_to_server(coverage.newest, info)
+            ):
+                if is_last or completed == len(offsets):
                     return coverage
                 continue
-            gap_reason, is_unverified = _inspect_tail(link.address, info, coverage.newest)
+            gap_reason, is_unverified = _inspect_tail(conn.address, info, coverage.newest)
             if is_last or not gap_reason:
                 return replace(coverage, lacking=gap_reason, is_unverified=is_unverified)
         else:
-            checked = done  # an archiver may have disconnected
+            checked = completed  # an archiver may have disconnected
             clock.sleep(POLL_SECONDS)
 
 
-def count_archivers(link: RedisConnection) -> int:
+def count_archivers(conn: RedisConnection) -> int:
     """Count the backup processes attached to a server or, if there are none, its replicas."""
-    return len(_read_acked_offsets(link))
+    return len(_read_acked_offsets(conn))
 
 
-def _read_acked_offsets(link: RedisConnection, *, everywhere: bool = False) -> list[int]:
+def _read_acked_offsets(conn: RedisConnection, *, everywhere: bool = False) -> list[int]:
     """Return the offsets acknowledged by backup processes on a server or its replicas."""
-    info = client.info(link, "replication")
+    info = client.info(conn, "replication")
     if isinstance(info, Unavailable):
         return []
-    archivers = replicas.find_archivers(info, link.address, everywhere=everywhere)
+    archivers = replicas.find_archivers(info, conn.address, everywhere=everywhere)
     return [replies.get_int_field(archiver, "offset") for archiver in archivers]
 
 
@@ -332,7 +336,7 @@ def stored_offset(info: Mapping[str, str]) -> int | None:
     )
 
 
-def wait_until_stored(link: RedisConnection, offset: int, seconds: float) -> int | None:
+def wait_until_stored(conn: RedisConnection, offset: int, seconds: float) -> int | None:
     """Wait until a backup process on the server or its replicas acknowledges `offset`.
 
     Return the last acknowledged offset, which is lower than `offset` after a timeout, or None if no
@@ -340,7 +344,7 @@ def wait_until_stored(link: RedisConnection, offset: int, seconds: float) -> int
     """
     deadline = time.monotonic() + seconds
     while True:
-        stored = max(_read_acked_offsets(link), default=None)
+        stored = max(_read_acked_offsets(conn), default=None)
         if stored is None or stored >= offset or time.monotonic() > deadline:
             return stored
         clock.sleep(POLL_SECONDS)

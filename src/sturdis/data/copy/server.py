@@ -103,7 +103,7 @@ class CopySource:
                 do="wait for it to finish, then try again",
             )
 
-    def rewrite(self, tell: Callable[[CopyProgress], None]) -> None:
+    def rewrite(self, on_progress: Callable[[CopyProgress], None]) -> None:
         """Start a new AOF rewrite, and wait until it has finished.
 
         If a rewrite is already running, wait for it first. Only a new rewrite is guaranteed to
@@ -116,7 +116,7 @@ class CopySource:
             rejection = redis_rewrite.rewrite_and_wait(
                 conn,
                 lambda: self._fetch_info(conn, "persistence"),
-                lambda info: tell(_parse_rewrite_progress(info)),
+                lambda info: on_progress(_parse_rewrite_progress(info)),
             )
             if rejection:
                 raise self._rewrite_error(rejection)
@@ -186,10 +186,10 @@ class CopySource:
 
 
 def _parse_rewrite_progress(info: dict[str, str]) -> CopyProgress:
-    done, total = (
+    completed, total = (
         int(info.get(f"current_save_keys_{suffix}", 0)) for suffix in ("processed", "total")
     )
-    return CopyProgress("rewriting the append-only file", done, total, "keys")
+    return CopyProgress("rewriting the append-only file", completed, total, "keys")
 
 
 def _as_text(reply: Reply) -> str:

@@ -22,9 +22,9 @@ class ManualClientSwitch:
         tell: Called with progress messages.
     """
 
-    def __init__(self, seconds: float, tell: Callable[[str], None]) -> None:
+    def __init__(self, seconds: float, on_progress: Callable[[str], None]) -> None:
         self._timeout = seconds
-        self._on_progress = tell
+        self._on_progress = on_progress
 
     def prepare(self, leader: MigrationServer) -> None:
         """Wait until all clients have disconnected.

@@ -52,7 +52,7 @@ def connect_in_cluster(
         old_pod = OldServer(cluster, source, deployed_spec.namespace)
         _validate_target(old_pod, deployed_spec, source)
         login = kubernetes_pod.read_password(cluster, deployed_spec, target.password)
-        master = sentinel_pods.find_master_pod(cluster, deployed_spec, login).place
+        master = sentinel_pods.find_master_pod(cluster, deployed_spec, login).deployment
         old_socket = stack.enter_context(
             PortForward(cluster, get_pod_ref(old_pod.pod), old_pod.port)
         )
@@ -202,7 +202,7 @@ def _connect_new_server(  # noqa: PLR0917  one caller
     except AccessError as error:
         has_password = password is not None
         raise kubernetes_pod.access_denied_error(
-            place=deployment,
+            deployment=deployment,
             pod=pod,
             spec=spec,
             why=error.why,

@@ -25,7 +25,7 @@ ARGS_PER_ELEMENT = {"HSET": 2, "ZADD": 2, "SADD": 1}
 
 
 def scan_for_mismatches(
-    leader: RedisConnection, follower: RedisConnection, tell: Callable[[int], None]
+    leader: RedisConnection, follower: RedisConnection, on_progress: Callable[[int], None]
 ) -> list[DatabaseKey]:
     """Return the keys whose values differ, or that clients changed between the two reads.
 
@@ -39,7 +39,7 @@ def scan_for_mismatches(
             for keys in scan_batches(leader, at_once=key_copy.BATCH_SIZE):
                 mismatches += [(db, key) for key in _find_differing_keys(leader, follower, keys)]
                 compared_count += len(keys)
-                tell(compared_count)
+                on_progress(compared_count)
     return mismatches
 
 

@@ -53,21 +53,21 @@ end
 """
 
 
-def find_queues(link: RedisConnection) -> tuple[QueueSnapshot, ...]:
+def find_queues(conn: RedisConnection) -> tuple[QueueSnapshot, ...]:
     """Return a snapshot of each queue in all databases.
 
     Raises:
         RefusedError: A command was denied. The other functions in this module also raise this.
     """
-    search = search_queues(link, one_node=True)
+    search = search_queues(conn, one_node=True)
     if not search.coverage.is_complete:
         raise RefusedError(str(search.coverage))
     return search.queues
 
 
-def list_queue_names(link: RedisConnection) -> tuple[Queue, ...]:
+def list_queue_names(conn: RedisConnection) -> tuple[Queue, ...]:
     """Return the names of all queues in all databases."""
-    return tuple(snapshot.queue for snapshot in find_queues(link))
+    return tuple(snapshot.queue for snapshot in find_queues(conn))
 
 
 class DigestQuery(NamedTuple):
@@ -106,8 +106,8 @@ def find_difference(
             other.send(query.command)
             responses = one.receive(), other.receive()
             digests, other_digests = (
-                _digest_without_script(link, query.queues) if _is_unknown_command(reply) else reply
-                for link, reply in zip((one, other), responses, strict=True)
+                _digest_without_script(conn, query.queues) if _is_unknown_command(reply) else reply
+                for conn, reply in zip((one, other), responses, strict=True)
             )
         for reply in (digests, other_digests):
             if isinstance(reply, ErrorReply):
@@ -119,7 +119,7 @@ def find_difference(
                 query.queues, decode_strings(digests), decode_strings(other_digests)
             )
         on_unfinished(_sum_unfinished(decode_strings(digests)))
-    keys, other_keys = (count_persistent_keys(_read_keyspace_info(link)) for link in (one, other))
+    keys, other_keys = (count_persistent_keys(_read_keyspace_info(conn)) for conn in (one, other))
     return (
         ""
         if keys == other_keys
@@ -139,11 +139,11 @@ def _is_unknown_command(reply: Reply) -> bool:
     return isinstance(reply, ErrorReply) and reply.text.startswith("ERR unknown command")
 
 
-def _digest_without_script(link: RedisConnection, queues: Sequence[Queue]) -> Reply:
+def _digest_without_script(conn: RedisConnection, queues: Sequence[Queue]) -> Reply:
     """Compute the digest without Lua: Redis 6.2 has no EVAL_RO, and a write pause blocks EVAL."""
     states = [queue.key(state.part) for queue in queues for state in STATES]
     kinds = dict(
-        zip(states, execute_pipeline(link, (("TYPE", key) for key in states)), strict=True)
+        zip(states, execute_pipeline(conn, (("TYPE", key) for key in states)), strict=True)
     )
     reads = {b"list": ("LLEN", "LRANGE"), b"zset": ("ZCARD", "ZRANGE")}
     commands_by_key = {
@@ -154,7 +154,7 @@ def _digest_without_script(link: RedisConnection, queues: Sequence[Queue]) -> Re
         for key, (size, read) in commands_by_key.items()
     )
     digests = dict.fromkeys(states, b"0:")
-    for key, (size, *ends) in zip(commands_by_key, execute_batches(link, batches), strict=True):
+    for key, (size, *ends) in zip(commands_by_key, execute_batches(conn, batches), strict=True):
         ids = b"\n".join(b" ".join(end) for end in ends if isinstance(end, tuple))
         sha1 = hashlib.sha1(ids, usedforsecurity=False).hexdigest()
         digests[key] = f"{as_int(size)}:{sha1}".encode()
@@ -187,59 +187,59 @@ def count_persistent_keys(fields: Mapping[str, str]) -> Mapping[str, int]:
     return {name: size for name, size in sizes.items() if size}
 
 
-def count_keys(link: RedisConnection) -> Mapping[str, int]:
+def count_keys(conn: RedisConnection) -> Mapping[str, int]:
     """Return the number of keys by database."""
-    databases = {name: text for name, text in _read_keyspace_info(link).items() if name[:2] == "db"}
+    databases = {name: text for name, text in _read_keyspace_info(conn).items() if name[:2] == "db"}
     return {
         name: replies.get_int_field(replies.parse_subfields(text), "keys")
         for name, text in databases.items()
     }
 
 
-def _read_keyspace_info(link: RedisConnection) -> Mapping[str, str]:
-    reply = info(link, "keyspace")
+def _read_keyspace_info(conn: RedisConnection) -> Mapping[str, str]:
+    reply = info(conn, "keyspace")
     if isinstance(reply, Mapping):
         return reply
     raise RefusedError(reply.reason)
 
 
-def count_added_jobs(link: RedisConnection, queues: Sequence[Queue]) -> int:
+def count_added_jobs(conn: RedisConnection, queues: Sequence[Queue]) -> int:
     """Return the total number of jobs ever added, by summing the queues' ID counters."""
     total = 0
     for db, batch in _batch_by_database(queues):
-        with keyspace.using_database(link, db):
-            (counters,) = execute_pipeline(link, [("MGET", *(queue.key("id") for queue in batch))])
+        with keyspace.using_database(conn, db):
+            (counters,) = execute_pipeline(conn, [("MGET", *(queue.key("id") for queue in batch))])
             total += sum(map(as_int, counters if isinstance(counters, tuple) else ()))
     return total
 
 
-def count_unfinished_jobs(link: RedisConnection, queues: Sequence[Queue]) -> int:
+def count_unfinished_jobs(conn: RedisConnection, queues: Sequence[Queue]) -> int:
     """Return the number of jobs that have not completed or failed yet."""
     states = [state for state in STATES if state.name not in FINISHED_STATES]
     total = 0
     for db, group in groupby(queues, lambda queue: queue.db):
         commands = [(state.count, queue.key(state.part)) for queue in group for state in states]
-        with keyspace.using_database(link, db):
-            total += sum(map(as_int, execute_pipeline(link, commands, measure=False)))
+        with keyspace.using_database(conn, db):
+            total += sum(map(as_int, execute_pipeline(conn, commands, measure=False)))
     return total
 
 
-def advance_job_ids(link: RedisConnection, queues: Sequence[Queue]) -> None:
+def advance_job_ids(conn: RedisConnection, queues: Sequence[Queue]) -> None:
     """Advance the job ID counters so that new IDs cannot clash with the other server's."""
     for db, batch in _batch_by_database(queues):
-        with keyspace.using_database(link, db):
+        with keyspace.using_database(conn, db):
             keys = [queue.key("id") for queue in batch]
             execute_pipeline(
-                link, [("EVAL", INCREMENT_IDS_SCRIPT, len(keys), *keys, ID_COUNTER_MARGIN)]
+                conn, [("EVAL", INCREMENT_IDS_SCRIPT, len(keys), *keys, ID_COUNTER_MARGIN)]
             )
 
 
-def load_scripts(link: RedisConnection) -> None:
+def load_scripts(conn: RedisConnection) -> None:
     """Preload BullMQ's scripts, for clients that retry a transaction with EVALSHA."""
     package = importlib.util.find_spec("bullmq")
     if package is not None and package.origin is not None:
         scripts = sorted(Path(package.origin).parent.joinpath("commands").glob("*.lua"))
-        execute_pipeline(link, (("SCRIPT", "LOAD", script.read_bytes()) for script in scripts))
+        execute_pipeline(conn, (("SCRIPT", "LOAD", script.read_bytes()) for script in scripts))
 
 
 def _batch_by_database(queues: Iterable[Queue]) -> Iterator[tuple[int | None, tuple[Queue, ...]]]:

@@ -45,7 +45,7 @@ def pause_queues(server: MigrationServer, successor: MigrationServer) -> str:
         log.get_username(), why, log.format_current_time(), migrated_to=str(successor)
     )
     try:
-        queues = contents.find_queues(server.link)
+        queues = contents.find_queues(server.conn)
         running = [queue for queue in queues if not queue.is_paused]
         _run_on_queues(server, _PAUSE_SCRIPT, running, pausing.encode_note(note))
         return _save_snapshot(server) if queues else ""
@@ -57,7 +57,7 @@ def resume_queues(server: MigrationServer) -> None:
     """Undo `pause_queues`. Raise `RefusedError` if the server does not allow that."""
     paused = [
         queue
-        for queue in contents.find_queues(server.link)
+        for queue in contents.find_queues(server.conn)
         if (note := parse_pause(queue.pause_note)) and note.migrated_to
     ]
     _run_on_queues(server, _RESUME_SCRIPT, paused, b"")
@@ -74,7 +74,7 @@ def _run_on_queues(
             has_paused_list = snapshot.is_bull or snapshot.major < pausing.IN_PLACE_PAUSE_VERSION
             flags = (int(snapshot.is_bull), int(has_paused_list))
             commands.append(("EVAL", script, 4, *keys, PAUSE_FIELD, note, *flags))
-        with keyspace.using_database(server.link, db):
+        with keyspace.using_database(server.conn, db):
             _execute_writes(server, commands, is_replica=is_replica)
 
 
@@ -82,11 +82,11 @@ def _execute_writes(
     server: MigrationServer, commands: Sequence[Command], *, is_replica: bool
 ) -> None:
     if not is_replica:
-        execute_pipeline(server.link, commands)
+        execute_pipeline(server.conn, commands)
         return
     # In a transaction, no client can write while the replica is writable.
     setting = ("CONFIG", "SET", "replica-read-only")
-    replies = server.link.call_all(
+    replies = server.conn.call_all(
         [("MULTI",), (*setting, "no"), *commands, (*setting, "yes"), ("EXEC",)]
     )
     for reply in (*replies, *as_array(replies[-1])):
@@ -103,7 +103,7 @@ def _save_snapshot(server: MigrationServer) -> str:
     if get_int_field(info, "aof_enabled") or "save" not in server.get_settings("save"):
         return ""
     _wait_for_children(server)
-    if isinstance(reply := server.link.call("BGSAVE"), ErrorReply):
+    if isinstance(reply := server.conn.call("BGSAVE"), ErrorReply):
         return f"BGSAVE failed: {reply.text}"
     _wait_for_children(server)
     is_saved = server.inspect().info.get("rdb_last_bgsave_status", "ok") == "ok"

@@ -215,7 +215,7 @@ def require_compatible_access(source: MigrationServer, target: MigrationServer) 
         raise _listen_error(source.usual, error) from error
     try:
         login = replace(new, username=old.username, password=old.password)
-        MigrationServer(login).link.close()
+        MigrationServer(login).conn.close()
     except SturdisError as error:
         raise _forwarding_error(
             f"the new server rejects the clients' credentials: {error.why}"

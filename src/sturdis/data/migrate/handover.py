@@ -113,7 +113,7 @@ class Handover:
         source: MigrationServer,
         target: MigrationServer,
         clients: ClientSwitch,
-        tell: Callable[[str], None] = lambda _text: None,
+        on_progress: Callable[[str], None] = lambda _text: None,
         *,
         grace: float = GRACE_SECONDS,
         copies: bool = False,
@@ -125,7 +125,7 @@ class Handover:
         self._force_copy = copies
         self._servers = {Side.SOURCE: source, Side.TARGET: target}
         self._clients = clients
-        self._on_progress = tell
+        self._on_progress = on_progress
         self._queues: Sequence[Queue] = ()
         self._paused_side: Side | None = None
         self._paused_at = 0.0
@@ -170,7 +170,7 @@ class Handover:
         """Extend the reply timeout on both connections, unless clients are paused."""
         seconds = STALL_TIMEOUT_SECONDS if self._paused_side is None else REPLY_TIMEOUT_SECONDS
         source, target = self._servers.values()
-        with source.link.override_timeout(seconds), target.link.override_timeout(seconds):
+        with source.conn.override_timeout(seconds), target.conn.override_timeout(seconds):
             yield
 
     def do(self, step: MigrationStep) -> None:
@@ -244,11 +244,11 @@ class Handover:
         """Add the former master's job counts, which show whether it was used after the switch."""
         old = pair.writer.other
         if self._job_counts is None:
-            link = self._servers[old].link
-            queues = contents.list_queue_names(link)
+            conn = self._servers[old].conn
+            queues = contents.list_queue_names(conn)
             self._job_counts = {
-                "added": contents.count_added_jobs(link, queues),
-                "unfinished": contents.count_unfinished_jobs(link, queues),
+                "added": contents.count_added_jobs(conn, queues),
+                "unfinished": contents.count_unfinished_jobs(conn, queues),
             }
         return replace(pair, **{old.value: replace(pair.get_server(old), **self._job_counts)})
 
@@ -355,8 +355,8 @@ class Handover:
             self._find_mismatched_keys() if is_replicating and side is Side.TARGET else ()
         )
         self._clients.prepare(leader)
-        self._queues = contents.list_queue_names(leader.link)
-        contents.load_scripts(follower.link)
+        self._queues = contents.list_queue_names(leader.conn)
+        contents.load_scripts(follower.conn)
         queries = contents.build_digest_queries(self._queues)
         self._on_progress("pausing writes")
         if not is_replicating:
@@ -374,10 +374,10 @@ class Handover:
             self._wait_for_catch_up(follower, leader)
             refusals.require_intact_replica(follower, leader)
             difference = contents.find_difference(
-                leader.link, follower.link, queries, self._compared_unfinished.append
+                leader.conn, follower.conn, queries, self._compared_unfinished.append
             )
             difference = difference or comparison.recheck_mismatches(
-                leader.link, follower.link, mismatched_keys, RECHECK_SECONDS
+                leader.conn, follower.conn, mismatched_keys, RECHECK_SECONDS
             )
             self._compared_offset = leader.inspect().replication_offset
         if time.monotonic() - self._paused_at > MAX_PAUSE_SECONDS + self._grace:
@@ -396,7 +396,7 @@ class Handover:
         if old.inspect().release == new.inspect().release:
             return ()
         return comparison.scan_for_mismatches(
-            new.link, old.link, lambda keys: self._on_progress(f"comparing keys: {keys:,} checked")
+            new.conn, old.conn, lambda keys: self._on_progress(f"comparing keys: {keys:,} checked")
         )
 
     def _wait_for_disconnect(self, server: MigrationServer) -> None:
@@ -449,10 +449,10 @@ class Handover:
         server, source = self._get_servers(side)
         if source.inspect().is_master:  # clients may have reconnected
             self._wait_for_disconnect(source)
-        functions.copy_libraries(source.link, server.link)
-        total = sum(contents.count_keys(source.link).values())
-        with ExternalWriteTracker(server.link, server.address) as external_changes:
-            has_only_marker = sum(contents.count_keys(server.link).values()) <= 1
+        functions.copy_libraries(source.conn, server.conn)
+        total = sum(contents.count_keys(source.conn).values())
+        with ExternalWriteTracker(server.conn, server.address) as external_changes:
+            has_only_marker = sum(contents.count_keys(server.conn).values()) <= 1
             checks_keys = has_only_marker and external_changes.keys() is None
 
             def require_no_writes(changed_keys: int) -> None:
@@ -464,16 +464,16 @@ class Handover:
                 self._on_progress(f"copying keys: {copied:,} of {total:,}")
 
             key_copy.copy_all(
-                source.link,
-                server.link,
+                source.conn,
+                server.conn,
                 on_progress,
                 without=MARKER_KEY.encode(),
                 passing=external_changes.passing,
-                fields_expire=inventory.has_expiring_fields(source.link, source.inspect()),
+                fields_expire=inventory.has_expiring_fields(source.conn, source.inspect()),
                 on_existing=require_no_writes if checks_keys else None,
             )
-        queries = contents.build_digest_queries(contents.list_queue_names(source.link))
-        if difference := contents.find_difference(source.link, server.link, queries):
+        queries = contents.build_digest_queries(contents.list_queue_names(source.conn))
+        if difference := contents.find_difference(source.conn, server.conn, queries):
             raise refusals.data_mismatch_error(source, server, difference)
         server.write_marker(_read_marker(server, copying=False))
 
@@ -487,19 +487,19 @@ class Handover:
         if side is Side.TARGET and not self._force_copy:  # --copy must work without CONFIG SET
             size = backlog.clamp_backlog_size(MAX_BACKLOG_BYTES, server.inspect().info)
             server.configure(MIGRATION_SETTINGS | {"repl-backlog-size": str(size)})
-        queues = self._queues or contents.list_queue_names(server.link)
-        old_job_count = contents.count_added_jobs(other.link, queues)
+        queues = self._queues or contents.list_queue_names(server.conn)
+        old_job_count = contents.count_added_jobs(other.conn, queues)
         if self._paused_side is None:
             # After an interruption, a server that stays writable may have jobs that were not moved.
-            old_job_count = min(old_job_count, contents.count_added_jobs(server.link, queues))
+            old_job_count = min(old_job_count, contents.count_added_jobs(server.conn, queues))
         # Counting again would prolong the write pause.
         unfinished_count = (
             sum(self._compared_unfinished)
             if self._compared_unfinished
-            else contents.count_unfinished_jobs(other.link, queues)
+            else contents.count_unfinished_jobs(other.conn, queues)
         )
         other.renew_pause()  # this step takes the most round trips
-        contents.advance_job_ids(server.link, queues)
+        contents.advance_job_ids(server.conn, queues)
         other_state = other.inspect()
         closed_at = "" if other_state.is_master else other_state.replication_position
         marker = replace(
@@ -510,7 +510,7 @@ class Handover:
             unfinished=unfinished_count,
             closed_at=closed_at,
             failed_writes=other_state.failed_writes,
-            unknown_writes=inventory.count_unsupported_writes(server.link, other.link),
+            unknown_writes=inventory.count_unsupported_writes(server.conn, other.conn),
         )
         self._may_reopen = False  # A copy has no PROMOTE step, and a rerun would now go forward.
         if not other_state.is_master:  # Once the marker is written, a rerun has nothing left to do.

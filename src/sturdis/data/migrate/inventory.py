@@ -28,9 +28,9 @@ REWRITTEN_COMMANDS = frozenset(
 """Commands that replicate as DEL, HDEL, LPOP or similar, which all versions support."""
 
 
-def read_module_versions(link: RedisConnection) -> Mapping[str, int]:
+def read_module_versions(conn: RedisConnection) -> Mapping[str, int]:
     """Return the version of each module, or nothing if the modules cannot be listed."""
-    versions = list_modules(link)
+    versions = list_modules(conn)
     return {} if isinstance(versions, Unavailable) else versions
 
 
@@ -47,7 +47,9 @@ def list_modules(conn: RedisConnection) -> Mapping[str, int] | Unavailable:
 
 
 def scan_key_types(
-    link: RedisConnection, seen: ServerState, tell: Callable[[str], None] = lambda _text: None
+    conn: RedisConnection,
+    seen: ServerState,
+    on_progress: Callable[[str], None] = lambda _text: None,
 ) -> Inventory:
     """Scan the type of every key. Skipped if the server can only have the six classic types.
 
@@ -68,23 +70,23 @@ def scan_key_types(
     examples = dict[str, bytes]()
     scanned_count = 0
     idempotent_count = 0
-    for key_types in _iter_key_types(link):
+    for key_types in _iter_key_types(conn):
         counts.update(key_types.values())
         examples |= {kind: key for key, kind in key_types.items()}
         hashes = _filter_by_type(key_types, "hash")
         if may_expire and expiring_hash is None:
-            expiring_hash = _find_expiring_hash(link, hashes)
+            expiring_hash = _find_expiring_hash(conn, hashes)
         if has_new_types and not is_dragonfly:
             encodings = (
                 [] if has_expiry_encoding else [("OBJECT", "ENCODING", key) for key in hashes]
             )
-            has_expiry_encoding = has_expiry_encoding or b"listpackex" in link.call_all(encodings)
+            has_expiry_encoding = has_expiry_encoding or b"listpackex" in conn.call_all(encodings)
             idempotent_count += _count_idempotent_streams(
-                link, _filter_by_type(key_types, "stream")
+                conn, _filter_by_type(key_types, "stream")
             )
         scanned_count += len(key_types)
         if scanned_count > MIN_KEYS_FOR_PROGRESS:
-            tell(f"checking key types: {scanned_count:,} keys so far")
+            on_progress(f"checking key types: {scanned_count:,} keys so far")
     other_keys = (
         UnsupportedKeys(kind, counts[kind], make_printable(examples[kind].decode(errors="replace")))
         for kind in sorted(counts.keys() - {*key_copy.FIRST_PAGE_COMMANDS, "none"})
@@ -99,19 +101,19 @@ def scan_key_types(
     )
 
 
-def has_expiring_fields(link: RedisConnection, seen: ServerState) -> bool:
+def has_expiring_fields(conn: RedisConnection, seen: ServerState) -> bool:
     """Return whether any hash field has an expiry. This needs a scan only on Dragonfly."""
     if servers.is_dragonfly(seen.info):
-        return bool(scan_key_types(link, seen).fields_expire)
+        return bool(scan_key_types(conn, seen).fields_expire)
     return replies.has_expiring_hash_fields(seen.info)
 
 
-def _iter_key_types(link: RedisConnection) -> Iterator[Mapping[bytes, str]]:
+def _iter_key_types(conn: RedisConnection) -> Iterator[Mapping[bytes, str]]:
     """Select each database in turn, and yield batches of its keys with their types."""
-    for db in keyspace.list_databases(link):
-        with keyspace.using_database(link, db):
-            for keys in scan_batches(link, at_once=key_copy.BATCH_SIZE):
-                key_types = execute_pipeline(link, (("TYPE", key) for key in keys))
+    for db in keyspace.list_databases(conn):
+        with keyspace.using_database(conn, db):
+            for keys in scan_batches(conn, at_once=key_copy.BATCH_SIZE):
+                key_types = execute_pipeline(conn, (("TYPE", key) for key in keys))
                 yield dict(zip(keys, map(as_text, key_types), strict=True))
 
 
@@ -119,28 +121,28 @@ def _filter_by_type(key_types: Mapping[bytes, str], key_type: str) -> list[bytes
     return [key for key, kind in key_types.items() if kind == key_type]
 
 
-def _find_expiring_hash(link: RedisConnection, hashes: Sequence[bytes]) -> bytes | None:
+def _find_expiring_hash(conn: RedisConnection, hashes: Sequence[bytes]) -> bytes | None:
     """Return the first hash that has an expiring field."""
-    fields = zip(hashes, execute_pipeline(link, (("HKEYS", key) for key in hashes)), strict=True)
+    fields = zip(hashes, execute_pipeline(conn, (("HKEYS", key) for key in hashes)), strict=True)
     fields_by_key = {key: names for key, names in fields if isinstance(names, tuple) and names}
     commands = [("HTTL", key, "FIELDS", len(names), *names) for key, names in fields_by_key.items()]
-    for key, reply in zip(fields_by_key, link.call_all(commands), strict=True):
+    for key, reply in zip(fields_by_key, conn.call_all(commands), strict=True):
         if isinstance(reply, tuple) and any(as_int(seconds) >= 0 for seconds in reply):
             return key
     return None
 
 
-def _count_idempotent_streams(link: RedisConnection, streams: Sequence[bytes]) -> int:
-    infos = link.call_all([("XINFO", "STREAM", key) for key in streams])
+def _count_idempotent_streams(conn: RedisConnection, streams: Sequence[bytes]) -> int:
+    infos = conn.call_all([("XINFO", "STREAM", key) for key in streams])
     return sum(as_int(key_copy.reply_to_dict(stream).get("iids-tracked")) > 0 for stream in infos)
 
 
-def count_unsupported_writes(link: RedisConnection, other: RedisConnection) -> dict[str, int]:
+def count_unsupported_writes(conn: RedisConnection, other: RedisConnection) -> dict[str, int]:
     """Return call counts for this server's write commands that `other` does not support.
 
     The result is empty if either server denies INFO or COMMAND.
     """
-    stats = replies.parse(as_text(link.call("INFO", "commandstats")))
+    stats = replies.parse(as_text(conn.call("INFO", "commandstats")))
     calls = {
         name.removeprefix("cmdstat_"): replies.get_int_field(
             replies.parse_subfields(value), "calls"
@@ -152,7 +154,7 @@ def count_unsupported_writes(link: RedisConnection, other: RedisConnection) -> d
         name for name, call_count in calls.items() if call_count and name not in REWRITTEN_COMMANDS
     ]
     commands = [("COMMAND", "INFO", name) for name in names]
-    own_infos = link.call_all(commands)
+    own_infos = conn.call_all(commands)
     other_infos = other.call_all(commands)
     return {
         name: calls[name]
@@ -166,9 +168,9 @@ def _parse_command_flags(reply: replies.Reply) -> Sequence[str]:
     return decode_strings(entry[2]) if isinstance(entry, tuple) else ()
 
 
-def count_databases(link: RedisConnection, needed: int) -> int:
+def count_databases(conn: RedisConnection, needed: int) -> int:
     """Count a server's databases, up to `needed`, without relying on CONFIG access."""
-    select_replies = link.call_all(
-        [*(("SELECT", db) for db in range(1, needed)), ("SELECT", link.db)]
+    select_replies = conn.call_all(
+        [*(("SELECT", db) for db in range(1, needed)), ("SELECT", conn.db)]
     )
     return 1 + sum(not isinstance(reply, ErrorReply) for reply in select_replies[:-1])

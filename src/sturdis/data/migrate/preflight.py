@@ -193,7 +193,7 @@ def _find_blockers(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
             "a server in cluster mode cannot replicate from another server",
             "use servers that are not in cluster mode",
         )
-    is_local = [server.place[0] in LOOPBACK_HOSTS for server in (source, target)]
+    is_local = [server.endpoint[0] in LOOPBACK_HOSTS for server in (source, target)]
     if is_local[0] != is_local[1] and not facts.uses_copy:
         yield (
             "one address is a loopback address, so the other server would connect to itself",

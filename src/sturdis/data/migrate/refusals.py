@@ -42,8 +42,8 @@ def require_current_copy(server: MigrationServer, former_master: MigrationServer
     observation = former_master.inspect()
     if not (observation.is_master and observation.note is not None and observation.note.is_left):
         return
-    queries = contents.build_digest_queries(contents.list_queue_names(former_master.link))
-    if difference := contents.find_difference(former_master.link, server.link, queries):
+    queries = contents.build_digest_queries(contents.list_queue_names(former_master.conn))
+    if difference := contents.find_difference(former_master.conn, server.conn, queries):
         raise MigrateError(
             "migrate.differs",
             f"{server} does not have the same jobs as {former_master}, so clients were not "

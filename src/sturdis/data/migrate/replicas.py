@@ -16,7 +16,9 @@ POLL_SECONDS = 0.1
 SENTINEL_POLL_SECONDS = 0.5
 
 
-def wait_for_replicas(server: MigrationServer, replicas: int, tell: Callable[[str], None]) -> None:
+def wait_for_replicas(
+    server: MigrationServer, replicas: int, on_progress: Callable[[str], None]
+) -> None:
     """Wait until `replicas` replicas have acknowledged the server's current offset.
 
     Raises:
@@ -29,7 +31,7 @@ def wait_for_replicas(server: MigrationServer, replicas: int, tell: Callable[[st
     pause = threading.Event()
     while (synced_count := (observation := server.inspect()).count_replicas_at(offset)) < replicas:
         stage = f"waiting for the replicas of {server}: {synced_count} of {replicas} in sync"
-        tell(stage)
+        on_progress(stage)
         is_syncing = any(replica.get("state") != "online" for replica in observation.replicas)
         if is_syncing and get_int_field(observation.info, "sync_full") <= max_syncs:
             last_progress_at = time.monotonic()  # the server's own repl-timeout limits a transfer
@@ -44,7 +46,7 @@ def wait_for_replicas(server: MigrationServer, replicas: int, tell: Callable[[st
 
 
 def resume_failovers(
-    new: MigrationServer, old: MigrationServer, tell: Callable[[str], None]
+    new: MigrationServer, old: MigrationServer, on_progress: Callable[[str], None]
 ) -> None:
     """Re-enable Sentinel failover, which was suspended while the group's master replicated.
 
@@ -59,6 +61,6 @@ def resume_failovers(
     deadline = time.monotonic() + STALL_TIMEOUT_SECONDS
     pause = threading.Event()
     while group.would_fail_over() and time.monotonic() < deadline:
-        tell("waiting for the Sentinels to see the new master")
+        on_progress("waiting for the Sentinels to see the new master")
         pause.wait(SENTINEL_POLL_SECONDS)
     group.resume()

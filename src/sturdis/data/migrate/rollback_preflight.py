@@ -42,8 +42,8 @@ def check_rollback(
         receiver,
         copies=not (seen.source.can_load or seen.source.can_resume),
         inventory=new.take_inventory(),
-        databases=inventory.count_databases(old.link, sender.highest_database + 1),
-        libraries=functions.read_libraries(new.link),
+        databases=inventory.count_databases(old.conn, sender.highest_database + 1),
+        libraries=functions.read_libraries(new.conn),
         names=("new server", "old server"),
     )
     if problems := tuple(compatibility.find_incompatibilities(transfer)):
@@ -84,5 +84,5 @@ def find_unsupported_writes(old: MigrationServer, new: MigrationServer) -> list[
     """Return write commands used since the switch that the old server does not support."""
     marker = new.inspect().note
     baseline = {} if marker is None else marker.unknown_writes
-    current = inventory.count_unsupported_writes(new.link, old.link)
+    current = inventory.count_unsupported_writes(new.conn, old.conn)
     return sorted(name.upper() for name, calls in current.items() if calls != baseline.get(name, 0))

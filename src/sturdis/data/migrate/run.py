@@ -88,7 +88,7 @@ class MigrationResult:
     """The result of a migration run."""
 
     plan: MigrationPlan
-    done: bool
+    is_applied: bool
     """Whether the plan was carried out."""
     paused: float = 0.0
     """How long writes were paused, in seconds."""
@@ -118,8 +118,8 @@ def migrate(
     target: TargetRequest | ClusterRequest | str,
     goal: MigrationGoal = MigrationGoal.MOVE,
     *,
-    agree: Callable[[MigrationPlan], bool],
-    tell: Callable[[str], None] = lambda _text: None,
+    confirm: Callable[[MigrationPlan], bool],
+    on_progress: Callable[[str], None] = lambda _text: None,
     seconds: float = WAIT_SECONDS,
     clients_of: ClientSwitch | None = None,
     grace: float = GRACE_SECONDS,
@@ -136,8 +136,8 @@ def migrate(
         source: The old server. In Kubernetes, pass the address that clients use.
         target: The new server or its Kubernetes cluster. It must be empty initially.
         goal: Whether to migrate, abort or confirm.
-        agree: Called with the plan before anything is changed. Returns whether to continue.
-        tell: Called with progress messages.
+        confirm: Called with the plan before anything is changed. Returns whether to continue.
+        on_progress: Called with progress messages.
         seconds: How long to wait for clients to disconnect.
         clients_of: Switches clients between the servers, or None to switch them manually.
         grace: Seconds that clients have to read pending replies before being disconnected.
@@ -162,14 +162,16 @@ def migrate(
         connection as environment,
         _exclusive_migration(environment),
     ):
-        client_switch = clients_of or environment.clients or ManualClientSwitch(seconds, tell)
+        client_switch = (
+            clients_of or environment.clients or ManualClientSwitch(seconds, on_progress)
+        )
         handover = Handover(
-            environment.old, environment.new, client_switch, tell, grace=grace, copies=copies
+            environment.old, environment.new, client_switch, on_progress, grace=grace, copies=copies
         )
         return _execute_plan(
-            _build_plan(goal, environment, handover, tell, copies=copies),
+            _build_plan(goal, environment, handover, on_progress, copies=copies),
             handover,
-            agree,
+            confirm,
             environment,
         )
 
@@ -178,9 +180,9 @@ def migrate_and_forward(
     source: TargetRequest | str,
     target: TargetRequest | str,
     *,
-    agree: Callable[[MigrationPlan], bool],
-    done: Callable[[MigrationResult], None],
-    tell: Callable[[str], None] = lambda _text: None,
+    confirm: Callable[[MigrationPlan], bool],
+    on_switch: Callable[[MigrationResult], None],
+    on_progress: Callable[[str], None] = lambda _text: None,
     grace: float = GRACE_SECONDS,
 ) -> None:
     """Move all data as `migrate` does, and forward clients from the old address to the new one.
@@ -190,9 +192,9 @@ def migrate_and_forward(
     Args:
         source: The server to migrate from. Must run on this machine.
         target: The server to migrate to.
-        agree: Confirmation callback. See `migrate`.
-        done: Called once clients have switched to the new server.
-        tell: Called with progress messages, and then with the connection count.
+        confirm: Confirmation callback. See `migrate`.
+        on_switch: Called once clients have switched to the new server.
+        on_progress: Called with progress messages, and then with the connection count.
         grace: Seconds allowed for clients to read pending replies.
 
     Raises:
@@ -209,15 +211,15 @@ def migrate_and_forward(
         new = environment.new
         require_compatible_access(old, new)
         require_replication(old, new)
-        handover = Handover(old, new, clients, tell, grace=grace)
+        handover = Handover(old, new, clients, on_progress, grace=grace)
         migration_plan = replace(
-            _build_plan(MigrationGoal.MOVE, environment, handover, tell), is_done=False
+            _build_plan(MigrationGoal.MOVE, environment, handover, on_progress), is_done=False
         )
-        result = _execute_plan(migration_plan, handover, agree, environment)
-        done(replace(result, spare_port=old.port if result.done else 0))
-        while result.done:
+        result = _execute_plan(migration_plan, handover, confirm, environment)
+        on_switch(replace(result, spare_port=old.port if result.is_applied else 0))
+        while result.is_applied:
             connections = clients.connection_count
-            tell(
+            on_progress(
                 f"forwarding {pluralize(connections, 'connection')} from {old} to {new}"
                 if connections
                 else f"no clients are connected to {old}"
@@ -234,10 +236,10 @@ def _execute_plan(
     if migration_plan.is_done:
         remaining = handover.find_remaining_clients(migration_plan.goal)
         strays = migration_plan.seen.stray_job_count
-        return MigrationResult(migration_plan, done=False, strays=strays, astray=remaining)
+        return MigrationResult(migration_plan, is_applied=False, strays=strays, astray=remaining)
     environment.refuse_unallowed(migration_plan.goal)
     if not confirm(migration_plan):
-        return MigrationResult(migration_plan, done=False)
+        return MigrationResult(migration_plan, is_applied=False)
     if migration_plan.begins:  # The trial job writes, so it runs only after the plan is confirmed.
         _test_target(environment, migration_plan)
     environment.begin(migration_plan.goal)
@@ -250,7 +252,7 @@ def _execute_plan(
     unpersisted_servers = tuple(map(str, handover.forgetful))
     return MigrationResult(
         migration_plan,
-        done=True,
+        is_applied=True,
         paused=handover.paused,
         strays=stray_count,
         forgetful=unpersisted_servers,
@@ -376,7 +378,7 @@ def _connect_old_server(target: ResolvedTarget, new: MigrationServer) -> Migrati
     else:
         if old.inspect().run_id != observation.run_id:
             return old
-        old.link.close()
+        old.conn.close()
         if observation.note is None or not observation.note.spare_port:
             raise MigrateError(
                 "migrate.not_suited",
@@ -461,7 +463,7 @@ def _check_writable_target(environment: MigrationEnvironment, facts: PreflightFa
     """Run the checks that leave nothing behind, but need a target that accepts writes."""
     environment.new.require_permissions(replicates=not facts.asked_to_copy)
     if facts.uses_copy or facts.source.release.product != facts.target.release.product:
-        functions.require_loadable_libraries(environment.old.link, environment.new.link)
+        functions.require_loadable_libraries(environment.old.conn, environment.new.conn)
 
 
 def _test_target(environment: MigrationEnvironment, migration_plan: MigrationPlan) -> None:
@@ -475,7 +477,7 @@ def _test_target(environment: MigrationEnvironment, migration_plan: MigrationPla
         if migration_plan.seen.target.role is MigrationRole.CLOSED:
             stack.enter_context(new.accept_writes_temporarily())
             _check_writable_target(environment, facts)
-        trial_job.run_test_job(new.link, environment.job_address, facts)
+        trial_job.run_test_job(new.conn, environment.job_address, facts)
 
 
 def _awaits_data(target: MigrationServerStatus) -> bool:
@@ -550,16 +552,16 @@ def _collect_preflight_facts(
     return PreflightFacts(
         source=source,
         target=target,
-        queues=contents.find_queues(old.link),
+        queues=contents.find_queues(old.conn),
         clients=preflight.parse_clients(client_lists["source"], CLIENT_NAME),
-        databases=inventory.count_databases(new.link, source.highest_database + 1),
+        databases=inventory.count_databases(new.conn, source.highest_database + 1),
         asked_to_copy=asked_to_copy,
         watched=tuple(
             name for name, text in client_lists.items() if preflight.has_sentinel_client(text)
         ),
         saving=(old.get_settings("save", "appendfsync"), new.get_settings("save", "appendfsync")),
         unknown_users=tuple(sorted(old.list_users() - target_users)) if target_users else (),
-        libraries=functions.read_libraries(old.link),
+        libraries=functions.read_libraries(old.conn),
         replicas=new.sentinels.count_replicas() if new.sentinels else (0, 0),
-        provider=providers.detect_provider(new.link.address, target.info),
+        provider=providers.detect_provider(new.conn.address, target.info),
     )

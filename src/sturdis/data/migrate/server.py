@@ -67,7 +67,7 @@ class PodRoute(Struct, frozen=True):
 
     socket: str
     """Path of the local Unix socket that is forwarded to the server's pod."""
-    place: tuple[str, int]
+    endpoint: tuple[str, int]
     """In-cluster host and port that the other server connects to."""
     name: str
     """The host name to verify in the server's certificate, if it uses TLS."""
@@ -91,7 +91,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         self.port = port or address.port
         self._route = route
         self._linger_seconds = 0.0 if route is None else LINGER_SECONDS
-        self.link = RedisConnection(self.address)
+        self.conn = RedisConnection(self.address)
         self._original_auth_settings: Mapping[str, str] = {}
         self._modules: Mapping[str, int] | None = None
         self._inventory: Inventory | None = None
@@ -100,7 +100,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         """The Sentinels monitoring this server. Only set for the new server."""
 
     def __exit__(self, *_error: object) -> None:
-        self.link.close()
+        self.conn.close()
 
     def __str__(self) -> str:
         return self.usual.stored_name
@@ -118,10 +118,10 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         Raises:
             FormatError: `format.newer` if a newer version of Sturdis started the migration.
         """
-        fields = info(self.link)
+        fields = info(self.conn)
         if isinstance(fields, Unavailable):
             raise self._not_allowed_error("INFO", fields.reason)
-        marker = self.link.call("GET", MARKER_KEY)
+        marker = self.conn.call("GET", MARKER_KEY)
         if isinstance(marker, bytes):
             formats.require_readable(f"the migration marker {MARKER_KEY} on {self}", marker)
         usual_endpoint = self._get_endpoint(fields)
@@ -129,7 +129,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             usual_endpoint if self.port == self.usual.port else (usual_endpoint[0], self.port)
         )
         if self._modules is None and fields.get("loading") != "1":
-            self._modules = inventory.read_module_versions(self.link)
+            self._modules = inventory.read_module_versions(self.conn)
         observation = ServerState(
             endpoint,
             usual_endpoint,
@@ -140,29 +140,29 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             has_search_data=self._has_search_data(),
             has_expiry_encoding=bool(self._inventory and self._inventory.has_expiry_encoding),
             is_watched=self.sentinels is not None,
-            emulates_cluster=fields.get("cluster_enabled") == "1" and emulates_cluster(self.link),
+            emulates_cluster=fields.get("cluster_enabled") == "1" and emulates_cluster(self.conn),
         )
         if observation.note is None and 0 < observation.key_counts.get(0, 0) <= len(
             trial_job.TEST_JOB_KEYS
         ):
             observation = msgspec.structs.replace(
-                observation, trial_keys=trial_job.count_leftover_keys(self.link)
+                observation, trial_keys=trial_job.count_leftover_keys(self.conn)
             )
         if not observation.is_empty:
             return observation
-        libraries = functions.read_libraries(self.link)  # a full sync would delete them
+        libraries = functions.read_libraries(self.conn)  # a full sync would delete them
         return msgspec.structs.replace(
             observation, has_functions=not isinstance(libraries, Unavailable) and bool(libraries)
         )
 
-    def take_inventory(self, tell: Callable[[str], None] = lambda _text: None) -> Inventory:
+    def take_inventory(self, on_progress: Callable[[str], None] = lambda _text: None) -> Inventory:
         """Scan the keys for incompatible data. The result is cached, and `inspect` uses it."""
         if self._inventory is None:
-            self._inventory = inventory.scan_key_types(self.link, self.inspect(), tell)
+            self._inventory = inventory.scan_key_types(self.conn, self.inspect(), on_progress)
         return self._inventory
 
     def _has_search_data(self) -> bool:
-        return "search" in (self._modules or {}) and self.link.call("FT._LIST") != ()
+        return "search" in (self._modules or {}) and self.conn.call("FT._LIST") != ()
 
     def execute(self, *words: str | int) -> Reply:
         """Send a command, and return its reply.
@@ -170,26 +170,26 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         Raises:
             TargetError: `target.not_allowed` if the server rejects the command.
         """
-        reply = self.link.call(*words)
+        reply = self.conn.call(*words)
         if isinstance(reply, ErrorReply):
             raise self._not_allowed_error(" ".join(map(str, words[:2])), reply.text)
         return reply
 
     def list_clients(self) -> str:
         """Return CLIENT LIST output, or one placeholder line per client in INFO if denied."""
-        reply = self.link.call("CLIENT", "LIST")
+        reply = self.conn.call("CLIENT", "LIST")
         if not isinstance(reply, ErrorReply):
             return as_text(reply)
         if (
             not reply.is_command_unavailable
-            or (other_count := fallbacks.count_other_connections(self.link)) is None
+            or (other_count := fallbacks.count_other_connections(self.conn)) is None
         ):
             raise self._not_allowed_error("CLIENT LIST", reply.text)
         return f"addr={preflight.UNKNOWN_ADDRESS} cmd=unknown\n" * other_count
 
     def list_users(self) -> frozenset[str]:
         """Return the names of all ACL users, or an empty set if access is denied."""
-        return frozenset(decode_strings(self.link.call("ACL", "USERS")))
+        return frozenset(decode_strings(self.conn.call("ACL", "USERS")))
 
     def reject_concurrent_run(self) -> None:
         """Raise an error if another migration is connected to this server.
@@ -199,7 +199,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         Raises:
             MigrateError: `migrate.running`.
         """
-        if fallbacks.is_command_unavailable(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
+        if fallbacks.is_command_unavailable(self.conn.call("CLIENT", "SETNAME", CLIENT_NAME)):
             return  # a concurrent run is then treated like any other client
         deadline = time.monotonic() + self._linger_seconds
         pause = threading.Event()
@@ -299,7 +299,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             raise self._unexpected_data_error("replicating from another server")
         if self.sentinels is not None:
             self.sentinels.suspend()
-        self.execute("REPLICAOF", *leader.place)
+        self.execute("REPLICAOF", *leader.endpoint)
 
     def close(self) -> None:
         """Make the server read-only, keeping all its data.
@@ -317,7 +317,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             if (marker := self.inspect().note) is not None:
                 self.write_marker(msgspec.structs.replace(marker, is_left=True))
             return
-        reply = self.link.call("REPLICAOF", *UNREACHABLE_MASTER)
+        reply = self.conn.call("REPLICAOF", *UNREACHABLE_MASTER)
         if isinstance(reply, ErrorReply):
             if marker is None or not reply.is_command_unavailable:
                 raise self._not_allowed_error("REPLICAOF", reply.text)
@@ -369,7 +369,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             raise self._unexpected_data_error("copying keys from another server")
         self.promote()
         self.execute("FLUSHALL", "ASYNC")
-        self.link.call("FUNCTION", "FLUSH")  # not supported by Redis 6.2
+        self.conn.call("FUNCTION", "FLUSH")  # not supported by Redis 6.2
 
     def _unexpected_data_error(self, what: str) -> MigrateError:
         return MigrateError(
@@ -389,7 +389,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         kill_command = ("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         self._pause_milliseconds = int(seconds * 1000)
         pause_command = ("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
-        replies = self.link.call_all(
+        replies = self.conn.call_all(
             [("CLIENT", "PAUSE", int(grace * 1000), "ALL"), pause_command, kill_command]
         )
         for reply in replies:
@@ -399,21 +399,21 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
     def renew_pause(self) -> None:
         """Extend the write pause, if this run has paused the server."""
         if self._pause_milliseconds:
-            self.link.call("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
+            self.conn.call("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
 
     def resume(self) -> None:
         """Unpause clients, if they are paused."""
         self._pause_milliseconds = 0
-        self.link.call("CLIENT", "UNPAUSE")
+        self.conn.call("CLIENT", "UNPAUSE")
 
     def disconnect_clients(self) -> None:
         """Disconnect all other clients, if the server allows it."""
-        reply = self.link.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
+        reply = self.conn.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         if (
             isinstance(reply, ErrorReply) and not reply.is_command_unavailable
         ):  # Dragonfly lacks TYPE
             clients = preflight.parse_clients(self.list_clients(), CLIENT_NAME)
-            self.link.call_all([("CLIENT", "KILL", "ADDR", client.address) for client in clients])
+            self.conn.call_all([("CLIENT", "KILL", "ADDR", client.address) for client in clients])
 
     def write_marker(self, note: MigrationMarker | None) -> None:
         """Write the migration marker, or delete it if `note` is None."""
@@ -426,7 +426,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         """Return the values of the named settings, omitting those that the server lacks."""
         values = {}
         for name in names:
-            reply = self.link.call("CONFIG", "GET", name)
+            reply = self.conn.call("CONFIG", "GET", name)
             if isinstance(reply, tuple) and len(reply) > 1:
                 values[name] = as_text(reply[1])
         return values
@@ -474,16 +474,16 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         """Send CONFIG REWRITE, unless it could make the server unable to start."""
         if self.inspect().info.get("config_file") == "":
             return RewriteOutcome.NO_FILE
-        loaded = inventory.list_modules(self.link)
+        loaded = inventory.list_modules(self.conn)
         if not modules.is_config_rewrite_safe(loaded):
             is_unknown = isinstance(loaded, Unavailable)
             return RewriteOutcome.UNKNOWN_MODULES if is_unknown else RewriteOutcome.HAS_MODULES
-        reply = self.link.call("CONFIG", "REWRITE")
+        reply = self.conn.call("CONFIG", "REWRITE")
         return RewriteOutcome.REFUSED if isinstance(reply, ErrorReply) else RewriteOutcome.SAVED
 
     def _get_endpoint(self, fields: Mapping[str, str]) -> tuple[str, int]:
         if self._route is not None:
-            return self._route.place
+            return self._route.endpoint
         if self.address.path:
             return "127.0.0.1", int(fields.get("tcp_port", "0"))
         return self.usual.host, self.usual.port

@@ -26,7 +26,7 @@ The rest is headroom for writes that arrive before the replica has connected.
 class ServerState(Struct, frozen=True):
     """A snapshot of a server's state."""
 
-    place: tuple[str, int]
+    endpoint: tuple[str, int]
     """Host and port that the other server uses to connect to this one."""
     usual_place: tuple[str, int]
     """The server's original host and port, before `--forward` took over the port."""
@@ -145,7 +145,7 @@ class ServerState(Struct, frozen=True):
         several match, one that is not yet online is returned, so a sync is never reported too
         early.
         """
-        ports = {follower.info.get("tcp_port"), str(follower.place[1])}
+        ports = {follower.info.get("tcp_port"), str(follower.endpoint[1])}
         matches = (replica for replica in self.replicas if replica.get("port") in ports)
         return min(matches, key=lambda replica: replica.get("state") == "online", default=None)
 
@@ -217,7 +217,7 @@ def determine_role(server: ServerState, other: ServerState) -> MigrationRole:
         return MigrationRole.CLOSED
     return (
         MigrationRole.FOLLOWER
-        if master in {other.place, other.usual_place}
+        if master in {other.endpoint, other.usual_place}
         else MigrationRole.FOREIGN
     )
 

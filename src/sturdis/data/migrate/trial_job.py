@@ -37,19 +37,19 @@ JOB_TIMEOUT_SECONDS = 30.0
 """Timeout for the test job. In Kubernetes, each connection opens a new port forward."""
 
 
-def count_leftover_keys(link: RedisConnection) -> int:
+def count_leftover_keys(conn: RedisConnection) -> int:
     """Count the test job keys left behind by a killed run."""
-    return as_int(link.call("EXISTS", *TEST_JOB_KEYS))
+    return as_int(conn.call("EXISTS", *TEST_JOB_KEYS))
 
 
-def run_test_job(link: RedisConnection, address: Address, survey: PreflightFacts) -> None:
+def run_test_job(conn: RedisConnection, address: Address, survey: PreflightFacts) -> None:
     """Add and process a job on the target, and remove its keys.
 
     If any source queue has no hash tag, the test queue has none either, because some servers only
     support tagged queues.
 
     Args:
-        link: A connection to the target.
+        conn: A connection to the target.
         address: The target address for BullMQ to connect to.
         survey: Preflight information about both servers.
 
@@ -63,14 +63,14 @@ def run_test_job(link: RedisConnection, address: Address, survey: PreflightFacts
         for snapshot in survey.queues
         if not slots.extract_hash_tag(snapshot.queue.base)
     ]
-    link.call("DEL", *TEST_JOB_KEYS)
+    conn.call("DEL", *TEST_JOB_KEYS)
     try:
         outcome = bullmq_job.run_probe_job(
             address, UNTAGGED_PREFIX if untagged else TAGGED_PREFIX, seconds=JOB_TIMEOUT_SECONDS
         )
     finally:
         with signals.defer_signals(), suppress(TargetError):
-            link.call("DEL", *TEST_JOB_KEYS)
+            conn.call("DEL", *TEST_JOB_KEYS)
     if isinstance(outcome, JobRun):
         if outcome.state == "completed" and outcome.returned == outcome.sent:
             return

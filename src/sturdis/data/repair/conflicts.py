@@ -47,7 +47,7 @@ class ConflictResolutions:
 def resolve_conflicts(
     before: QueueScan | None,
     now: QueueScan,
-    told: Mapping[JobIdentity, InferredJobState],
+    observed_states: Mapping[JobIdentity, InferredJobState],
     lost: Mapping[bytes, HighestJobIds],
 ) -> ConflictResolutions:
     """Return the commands that make every queue consistent again.
@@ -56,7 +56,7 @@ def resolve_conflicts(
         before: The queues after truncating at the first damage, or None if the
             truncated AOF does not load.
         now: The queues with all surviving writes applied.
-        told: Each job's last state according to the writes after the damage.
+        observed_states: Each job's last state according to the writes after the damage.
         lost: The highest job IDs in the damaged data, by queue prefix.
     """
     commands: list[CorrectiveCommand] = []
@@ -64,7 +64,9 @@ def resolve_conflicts(
     unknown_jobs: list[JobIdentity] = []
     baseline_queues = {(queue.db, queue.base): queue for queue in before.queues} if before else {}
     for queue in now.queues:
-        resolver = _QueueResolver(queue, baseline_queues.get((queue.db, queue.base)), told)
+        resolver = _QueueResolver(
+            queue, baseline_queues.get((queue.db, queue.base)), observed_states
+        )
         commands.extend(resolver.iter_commands())
         undecided.extend(resolver.undecided)
         unknown_jobs.extend(resolver.unknown_jobs)

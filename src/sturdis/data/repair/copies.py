@@ -43,17 +43,17 @@ def backup_exists_error(keep: Path) -> DataError:
     )
 
 
-def require_disk_space(place: Path, wanted: int) -> None:
+def require_disk_space(destination: Path, wanted: int) -> None:
     """Raise an error if the disk does not have enough free space.
 
     Raises:
         DataError: `data.no_room`.
     """
-    free = shutil.disk_usage(place).free
+    free = shutil.disk_usage(destination).free
     if free < wanted:
         raise DataError(
             "data.no_room",
-            f"not enough disk space in {place} for the backup and the repaired files",
+            f"not enough disk space in {destination} for the backup and the repaired files",
             why=f"the repair needs {units.human_bytes(wanted)}, but only "
             f"{units.human_bytes(free)} is free",
             do="free some disk space, or put the backup on another disk:\n"
@@ -106,14 +106,17 @@ def require_backup_space(path: Path, keep: Path, more: int) -> None:
 
 
 def create_backup(
-    path: Path, keep: Path, tell: Callable[[CopyProgress], None], require_same: Callable[[], None]
+    path: Path,
+    keep: Path,
+    on_progress: Callable[[CopyProgress], None],
+    require_same: Callable[[], None],
 ) -> None:
     """Copy and verify the folder under a temporary name, then rename the copy to `keep`.
 
     Args:
         path: The directory to back up.
         keep: The backup path.
-        tell: Progress callback.
+        on_progress: Progress callback.
         require_same: Raises `data.changed` if the directory has changed.
 
     Raises:
@@ -133,7 +136,7 @@ def create_backup(
             shutil.rmtree(leftover, ignore_errors=True)  # left by a killed repair
         shutil.rmtree(partial_dir, ignore_errors=True)
         try:
-            _copy_all(path, keep, partial_dir, tell)
+            _copy_all(path, keep, partial_dir, on_progress)
             require_same()
         except (DataError, OSError):  # free the space in case the disk is full
             shutil.rmtree(partial_dir, ignore_errors=True)

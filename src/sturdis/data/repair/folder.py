@@ -448,20 +448,20 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         """
         copies.require_backup_space(self.path, self.keep, more)
 
-    def create_backup(self, tell: ProgressCallback) -> None:
+    def create_backup(self, on_progress: ProgressCallback) -> None:
         """Back up the whole folder.
 
         Raises:
             DataError: `data.not_writable`, `data.not_empty` or `data.changed`.
         """
-        copies.create_backup(self.path, self.keep, tell, self._require_unchanged)
+        copies.create_backup(self.path, self.keep, on_progress, self._require_unchanged)
 
     def swap_files(
         self,
         manifest: bytes | None,
         stay: Collection[str],
         new: Mapping[bytes, Path],
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
         *,
         undoes: bool = False,
     ) -> None:
@@ -471,7 +471,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             manifest: The new manifest contents, or None for no manifest.
             stay: Names of existing files that belong to the new set.
             new: Maps each new filename to the path of its verified contents.
-            tell: Progress callback.
+            on_progress: Progress callback.
             undoes: Whether this undoes an earlier repair.
 
         Raises:
@@ -487,7 +487,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 with self._open_source(source) as content, root_privileges.run_as_owner(self.path):
                     copies.copy_verified(content, self.get_file_path(name))
                     copies.copy_ownership(self.path, self.get_file_path(name))
-                tell(CopyProgress("writing the new files", number + 1, len(new), "files"))
+                on_progress(CopyProgress("writing the new files", number + 1, len(new), "files"))
             with root_privileges.run_as_owner(self.path):
                 self._commit_manifest(manifest)
         self._finish(marker)

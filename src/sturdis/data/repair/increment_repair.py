@@ -142,7 +142,7 @@ class RepairedFiles:
     """The repaired incremental files, and the job states inferred from their commands."""
 
     files: list[RepairedFile] = field(default_factory=list)
-    told: dict[JobIdentity, InferredJobState] = field(default_factory=dict)
+    observed_states: dict[JobIdentity, InferredJobState] = field(default_factory=dict)
     """Each job's last known state, based on the commands after a damaged range."""
     notes: list[CommandNote] = field(default_factory=list)
     unnoted: int = 0
@@ -427,7 +427,7 @@ class _PieceWriter:
 
     def _record_job_states(self, db: int, commands: Sequence[CommandArgs]) -> None:
         pending: list[CommandArgs] = []
-        last_seen = self._repairer.mending.told
+        last_seen = self._repairer.mending.observed_states
         for args in commands:
             if args[0].upper() == b"SELECT":
                 last_seen.update(job_states.infer_job_states(db, pending))

@@ -90,7 +90,7 @@ def rebuild(
                 {file.name: part for file, part in zip(entries, parts, strict=True)},
             )
             with temp_folder.run_server() as server:
-                changed_records = _read_changed_keys(server.link, proven.plan.resolutions)
+                changed_records = _read_changed_keys(server.conn, proven.plan.resolutions)
             content = {entries[0].name: lambda: _iter_patched_snapshot(parts[0], changed_records)}
             rebuilt = scratch.folder(Manifest(entries[:1]), content)
         # The server appends to a separate incremental file, so the tested file is unchanged.
@@ -112,16 +112,16 @@ ChangedRecords = dict[tuple[int, bytes], bytes]
 
 
 def _read_changed_keys(
-    link: RedisConnection, resolutions: Sequence[CorrectiveCommand]
+    conn: RedisConnection, resolutions: Sequence[CorrectiveCommand]
 ) -> ChangedRecords:
     """Read the keys modified by the repair."""
     changed_records: ChangedRecords = {}
     for db, key in dict.fromkeys((fix.db, fix.words[1]) for fix in resolutions):
-        kind = as_text(execute_pipeline(link, (("SELECT", db), ("TYPE", key)))[1])
+        kind = as_text(execute_pipeline(conn, (("SELECT", db), ("TYPE", key)))[1])
         changed_records[db, key] = b""
         if kind in READ_COMMANDS:
             command, *args = READ_COMMANDS[kind]
-            (items,) = execute_pipeline(link, ((command, key, *args),), measure=False)
+            (items,) = execute_pipeline(conn, ((command, key, *args),), measure=False)
             changed_records[db, key] = writer.encode_record(kind, key, as_byte_strings(items))
     return changed_records
 
@@ -153,22 +153,22 @@ def restore_from_backup(backup: Path, folder: Path) -> None:
         replace_file(backup / name, folder / name)
 
 
-def replace_file(source: Path, place: Path) -> None:
+def replace_file(source: Path, destination: Path) -> None:
     """Replace a file atomically, preserving its mode and mtime (the age of its data).
 
     Raises:
         DataError: `data.not_writable` or `data.changed`.
     """
-    folder = place.parent
-    temporary = folder / f"temp-{place.name}"
+    folder = destination.parent
+    temporary = folder / f"temp-{destination.name}"
     with translate_write_errors(folder):
         with root_privileges.run_as_owner(source.parent):
             content = source.open("rb")
         with content, root_privileges.run_as_owner(folder):
             temporary.unlink(missing_ok=True)
             copies.copy_verified(content, temporary)
-            if place.exists():
-                shutil.copystat(place, temporary)
+            if destination.exists():
+                shutil.copystat(destination, temporary)
             copies.copy_ownership(folder, temporary)
-            temporary.replace(place)
+            temporary.replace(destination)
             local_files.sync_folder(folder)

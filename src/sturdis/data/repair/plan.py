@@ -148,7 +148,7 @@ class RepairResult:
     """The result of a repair."""
 
     plan: RepairPlan
-    done: bool
+    is_applied: bool
     finished: bool = False
     """Whether this run completed an earlier repair that was interrupted during cleanup."""
 
@@ -441,7 +441,7 @@ def count_losses(
     draft: RepairDraft,
     now: QueueScan,
     named: Mapping[bytes, set[bytes]],
-    told: Mapping[JobIdentity, InferredJobState],
+    observed_states: Mapping[JobIdentity, InferredJobState],
 ) -> RepairLosses:
     """Count the lost jobs and keys.
 
@@ -449,7 +449,7 @@ def count_losses(
         draft: The candidate repair.
         now: The queues after loading the candidate.
         named: Job IDs found in the damaged data, by queue prefix.
-        told: Each job's last state according to the surviving writes.
+        observed_states: Each job's last state according to the surviving writes.
     """
     salvaged = draft.snapshot.found if draft.snapshot else None
     lost_keys = snapshots.collect_lost_keys(salvaged.losses) if salvaged else {}
@@ -466,7 +466,7 @@ def count_losses(
         in_lost_bytes = named.get(queue.base, set())
         in_lost_keys = by_queue.get((queue.db, queue.base), set())
         for job in (in_lost_bytes | in_lost_keys) - {*queue.hashes, *job_states.QUEUE_KEY_SUFFIXES}:
-            last_seen = told.get(JobIdentity(queue.db, queue.base, job))
+            last_seen = observed_states.get(JobIdentity(queue.db, queue.base, job))
             if last_seen is None or last_seen.state != REMOVED_STATE:
                 lost_ids.add(job)
         count = sum(not queue.is_marker(job) for job in lost_ids)

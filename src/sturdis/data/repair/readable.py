@@ -70,7 +70,7 @@ class ExpectedState:
 
     keys: dict[int, dict[bytes, KeyState]] = field(default_factory=dict)
     """The last state of each key, by database."""
-    told: dict[JobIdentity, InferredJobState] = field(default_factory=dict)
+    observed_states: dict[JobIdentity, InferredJobState] = field(default_factory=dict)
     """Each job's last state according to the readable commands."""
     unplaced: set[bytes] = field(default_factory=set)
     """Keys and other arguments from commands whose database is unknown."""
@@ -87,7 +87,7 @@ class ExpectedState:
                 pending: list[CommandArgs] = []
                 for command in unit.commands:
                     if command.name == b"SELECT" and command.words[1].isdigit():
-                        self.told.update(
+                        self.observed_states.update(
                             job_states.infer_job_states(db or 0, pending if db is not None else ())
                         )
                         db = int(command.words[1])
@@ -96,7 +96,7 @@ class ExpectedState:
                     pending.append(command.words)
                     self._track(db, command.name, command.words)
                 if db is not None:
-                    self.told.update(job_states.infer_job_states(db, pending))
+                    self.observed_states.update(job_states.infer_job_states(db, pending))
 
     def _track(self, db: int | None, name: bytes, args: CommandArgs) -> None:
         if name in (b"FLUSHALL", b"FLUSHDB"):
@@ -176,7 +176,7 @@ class ExpectedState:
         """Yield the names of finished or removed jobs that would run again."""
         for queue in now.queues:
             for job, state_counts in queue.count_occurrences().items():
-                last_seen = self.told.get(JobIdentity(queue.db, queue.base, job))
+                last_seen = self.observed_states.get(JobIdentity(queue.db, queue.base, job))
                 if (
                     last_seen is not None
                     and last_seen.state in _FINISHED_STATES

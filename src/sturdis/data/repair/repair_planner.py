@@ -82,7 +82,7 @@ class RepairPlanner:
         folder: RepairFolder,
         contents: FolderContents,
         scratch: TemporaryWorkspace,
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
         database: int | None = None,
     ) -> None:
         self._database = database
@@ -90,7 +90,7 @@ class RepairPlanner:
         self._contents = contents
         self._scratch = scratch
         self._arities = units.KNOWN_COMMANDS | scratch.read_command_arities()
-        self._progress = tell
+        self._progress = on_progress
         self._snapshots: dict[bytes, snapshots.RepairedSnapshot] = {}
         self._corrections: dict[bytes, tuple[frames.FrameCorrection, ...]] = {}
         """Byte corrections by filename."""
@@ -312,7 +312,7 @@ class RepairPlanner:
     ) -> VerifiedPlan:
         """Resolve the job conflicts, and test the result."""
         before = self._scan_truncated(draft)
-        last_seen = draft.mending.told
+        last_seen = draft.mending.observed_states
         lost_ids = repair_plan.extract_job_ids(
             draft.mending.lost, [queue.base for queue in queue_scan.queues]
         )

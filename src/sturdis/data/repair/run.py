@@ -27,7 +27,7 @@ def repair(
     dry_run: bool = False,
     server: str | None = None,
     keep: Path | None = None,
-    tell: Callable[[CopyProgress], None] = lambda _step: None,
+    on_progress: Callable[[CopyProgress], None] = lambda _step: None,
     assume_database: int | None = None,
 ) -> RepairResult:
     """Repair the append-only file in a stopped server's data directory.
@@ -39,7 +39,7 @@ def repair(
         server: The server binary for testing the result. Defaults to the binary that last
             used the directory, or else an installed one that can read the base file.
         keep: Where to back up the directory. Defaults to `<data>.before-repair-<time>`.
-        tell: Progress callback.
+        on_progress: Progress callback.
         assume_database: The database for keys whose database is unknown, or None to drop them.
 
     Raises:
@@ -59,20 +59,20 @@ def repair(
                 folder=folder,
                 contents=contents,
                 scratch=scratch,
-                tell=tell,
+                on_progress=on_progress,
                 database=assume_database,
             ).plan()
             name = original.find_source_file(folder.path) if verified_plan.plan.is_needed else ""
             repaired = original.rebuild(name, folder, verified_plan, scratch) if name else None
             plan = replace(verified_plan.plan, original=name, repairs_original=repaired is not None)
             if dry_run:
-                return RepairResult(plan, done=False)
+                return RepairResult(plan, is_applied=False)
             if not plan.is_needed:
-                return RepairResult(plan, done=False, finished=_finish_interrupted(folder))
+                return RepairResult(plan, is_applied=False, finished=_finish_interrupted(folder))
             if not agree(plan):
-                return RepairResult(plan, done=False)
-            _install(folder, verified_plan, {name: repaired} if repaired else {}, tell)
-            return RepairResult(plan, done=True)
+                return RepairResult(plan, is_applied=False)
+            _install(folder, verified_plan, {name: repaired} if repaired else {}, on_progress)
+            return RepairResult(plan, is_applied=True)
 
 
 def _install(

@@ -28,23 +28,23 @@ class UndoResult:
     """Path of the pre-repair backup, or an empty string if there is nothing to undo."""
     keep: str
     """Where the current data directory is backed up."""
-    done: bool = False
+    is_applied: bool = False
 
 
 def undo(
     data: Path,
     *,
-    agree: Callable[[UndoResult], bool],
+    confirm: Callable[[UndoResult], bool],
     keep: Path | None = None,
-    tell: Callable[[CopyProgress], None] = lambda _step: None,
+    on_progress: Callable[[CopyProgress], None] = lambda _step: None,
 ) -> UndoResult:
     """Restore the backup taken before the last repair. Idempotent.
 
     Args:
         data: The repaired data directory.
-        agree: Called before making any changes. Returns whether to continue.
+        confirm: Called before making any changes. Returns whether to continue.
         keep: Where to back up the directory. Defaults to `<data>.before-undo-<time>`.
-        tell: Progress callback.
+        on_progress: Progress callback.
 
     Raises:
         DataError: The directory cannot be modified, or the backup is missing, incomplete or
@@ -72,15 +72,15 @@ def undo(
             content = manifest.read_bytes() if manifest else None
             new = {name: path for name, path in files.items() if _is_missing(folder, name, path)}
         plan = UndoResult(str(folder.path), str(source.parent), str(keep))
-        if not agree(plan):
+        if not confirm(plan):
             return plan
         folder.require_disk_space(sum(path.stat().st_size for path in new.values()))
         folder.acquire_locks()
-        folder.create_backup(tell)
+        folder.create_backup(on_progress)
         original.restore_from_backup(source.parent, folder.path)
         sources = {os.fsencode(name): path for name, path in new.items()}
-        folder.swap_files(content, set(files), sources, tell, undoes=True)
-        return UndoResult(plan.folder, plan.source, plan.keep, done=True)
+        folder.swap_files(content, set(files), sources, on_progress, undoes=True)
+        return UndoResult(plan.folder, plan.source, plan.keep, is_applied=True)
 
 
 def _find_last_repair(folder: RepairFolder) -> tuple[Path, Sequence[str]] | None:

@@ -11,12 +11,12 @@ from sturdis.text import units
 
 
 def run_backup_test(
-    backup: Backup, target: TargetRequest, program: str | None, tell: ProgressCallback
+    backup: Backup, target: TargetRequest, program: str | None, on_progress: ProgressCallback
 ) -> RestoreTestReport:
     """Restore the latest point to a temporary server, compare it, and save the result."""
     if isinstance(backup, ExportsBackup):
         return backup.prove(target, program)
-    result = run_restore_test(target, str(backup.store), program, tell)
+    result = run_restore_test(target, str(backup.store), program, on_progress)
     keys = units.pluralize(result.keys, "key")
     jobs = units.pluralize(result.jobs, "job")
     summary = f"{jobs} in {units.pluralize(result.queues, 'queue')}, at {result.position}"

@@ -111,7 +111,7 @@ def _iter_points(
     """Yield intact restore points in order, starting at or shortly before `since_ms`."""
     started_count = sum(chain.snapshots[0].time_ms <= since_ms for chain in restorable)
     for chain in restorable[max(0, started_count - 1) :]:
-        start = max(0, sum(entry.place.time_ms <= since_ms for entry in chain.segments) - 2)
+        start = max(0, sum(entry.position.time_ms <= since_ms for entry in chain.segments) - 2)
         last_ms = chain.snapshots[0].time_ms
         if not start:
             with suppress_codes("archive.damaged"):

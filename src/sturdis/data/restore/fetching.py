@@ -119,7 +119,7 @@ class RestoreDownload:
         store: Store,
         selection: RestoreObjects,
         parts: Path,
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
         *,
         for_any_user: bool = False,
         content: PointContent | None = None,
@@ -130,7 +130,7 @@ class RestoreDownload:
             store: The backup location.
             selection: The objects that make up the restore point.
             parts: An empty directory for the AOF files.
-            tell: Called with progress updates.
+            on_progress: Called with progress updates.
             for_any_user: Make the files loadable regardless of the `default` user's ACL.
             content: The data to write instead of the whole restore point.
         """
@@ -138,15 +138,15 @@ class RestoreDownload:
         self._translator: Translator | None = None
         self._content = content or open_point(store, selection)
         self._aof_dir = parts
-        self._on_progress = tell
+        self._on_progress = on_progress
         self.record = self._content.record
         (parts / guard.MANIFEST_FILENAME).write_bytes(DOWNLOAD_MANIFEST.write())
         # The server checks that all files exist first.
         (parts / os.fsdecode(INCREMENT_FILENAME)).touch()
         self._snapshot = self._write_snapshot()
         started_at = time.monotonic()
-        for done in self._snapshot:
-            if has_enough_head_start(done, self.record.size, time.monotonic() - started_at):
+        for completed in self._snapshot:
+            if has_enough_head_start(completed, self.record.size, time.monotonic() - started_at):
                 break
 
     @property
@@ -173,9 +173,9 @@ class RestoreDownload:
             with base.open("xb") as translated:
                 for chunk in self._translator.translate_snapshot(data):
                     translated.write(chunk)
-                    done = min(translated.tell(), len(data))
+                    completed = min(translated.tell(), len(data))
                     self._on_progress(
-                        CopyProgress("translating the snapshot", done, len(data), "bytes")
+                        CopyProgress("translating the snapshot", completed, len(data), "bytes")
                     )
 
     def finish(self) -> DownloadResult:
@@ -200,15 +200,15 @@ class RestoreDownload:
 
     def _write_snapshot(self) -> Iterator[int]:
         """Write the base file, and yield its size after each chunk."""
-        done = 0
+        completed = 0
         with (self._aof_dir / os.fsdecode(BASE_FILENAME)).open("xb") as base:
             for chunk in self._content.snapshot:
                 base.write(chunk)
-                done += len(chunk)
+                completed += len(chunk)
                 self._on_progress(
-                    CopyProgress("fetching the snapshot", done, self.record.size, "bytes")
+                    CopyProgress("fetching the snapshot", completed, self.record.size, "bytes")
                 )
-                yield done
+                yield completed
 
 
 def strip_transactions(body: bytes) -> bytes:
@@ -260,17 +260,17 @@ def build_load_error(why: str) -> DataError:
     )
 
 
-def has_enough_head_start(done: int, size: int, seconds: float) -> bool:
+def has_enough_head_start(completed: int, size: int, seconds: float) -> bool:
     """Return whether the snapshot download will finish before a server could load it.
 
     Args:
-        done: Bytes downloaded.
+        completed: Bytes downloaded.
         size: Total size in bytes.
         seconds: Elapsed time.
     """
     return (
-        done >= HEAD_START_BYTES
-        and (size - done) * seconds / done <= size / MAX_LOAD_BYTES_PER_SECOND
+        completed >= HEAD_START_BYTES
+        and (size - completed) * seconds / completed <= size / MAX_LOAD_BYTES_PER_SECOND
     )
 
 

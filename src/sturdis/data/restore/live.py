@@ -32,36 +32,36 @@ LINGER_SECONDS = 3.0
 Proxies and port forwards are slow to propagate a disconnect."""
 
 
-def require_unused(link: RedisConnection, address: Address) -> None:
+def require_unused(conn: RedisConnection, address: Address) -> None:
     """Check that a server has no keys, and no clients that could take jobs mid-restore.
 
     Raises:
         TargetError: `target.in_use`, `target.not_allowed`, `target.refused`.
     """
-    keyspace_info = client.info(link, "keyspace")
+    keyspace_info = client.info(conn, "keyspace")
     if isinstance(keyspace_info, Unavailable):
         raise _cannot_inspect_error(address, keyspace_info.reason)
-    other_clients = _count_other_clients(link, address)
-    require_no_eviction(link, address)
+    other_clients = _count_other_clients(conn, address)
+    require_no_eviction(conn, address)
     if databases := [name for name in keyspace_info if name[:2] == "db"]:
         raise in_use_error(
             address, f"the server has keys in {', '.join(databases)}", "an empty server"
         )
-    if count_libraries(link):
+    if count_libraries(conn):
         raise in_use_error(address, "the server has Redis functions", "an empty server")
     deadline = time.monotonic() + LINGER_SECONDS
     while other_clients and time.monotonic() < deadline:
         clock.sleep(0.1)
-        other_clients = _count_other_clients(link, address)
+        other_clients = _count_other_clients(conn, address)
     if other_clients:
         why = f"{other_clients} other client{'s are' if other_clients > 1 else ' is'} connected"
         raise in_use_error(address, why, "all workers and producers stopped")
 
 
-def _count_other_clients(link: RedisConnection, address: Address) -> int:
-    clients = link.call("CLIENT", "LIST", "TYPE", "normal")
+def _count_other_clients(conn: RedisConnection, address: Address) -> int:
+    clients = conn.call("CLIENT", "LIST", "TYPE", "normal")
     if isinstance(clients, ErrorReply):
-        if (connection_count := fallbacks.count_other_connections(link)) is None:
+        if (connection_count := fallbacks.count_other_connections(conn)) is None:
             raise _cannot_inspect_error(address, clients.text)
         return connection_count
     return max(0, sum(" name=sentinel-" not in line for line in as_text(clients).splitlines()) - 1)
@@ -76,9 +76,9 @@ def _cannot_inspect_error(address: Address, why: str) -> TargetError:
     )
 
 
-def require_no_eviction(link: RedisConnection, address: Address) -> None:
+def require_no_eviction(conn: RedisConnection, address: Address) -> None:
     """Raise `target.refused` if the server is configured to evict keys."""
-    memory = client.info(link, "memory")
+    memory = client.info(conn, "memory")
     fields = {} if isinstance(memory, Unavailable) else memory
     policy = fields.get("maxmemory_policy", "noeviction")
     if policy != "noeviction" and fields.get("maxmemory", "0") != "0":
@@ -91,28 +91,28 @@ def require_no_eviction(link: RedisConnection, address: Address) -> None:
         )
 
 
-def find_marked_databases(link: RedisConnection) -> dict[int, bool]:
+def find_marked_databases(conn: RedisConnection) -> dict[int, bool]:
     """Map each database marked by `restore --replace` to whether it is a staging database."""
     marked_dbs = {}
-    for listed_db in keyspace.list_databases(link):
-        db = link.db if listed_db is None else listed_db
+    for listed_db in keyspace.list_databases(conn):
+        db = conn.db if listed_db is None else listed_db
         _selected, legacy_mark, mark = execute_pipeline(
-            link, [("SELECT", db), ("EXISTS", LEGACY_MARKER_KEY), ("GET", MARKER_KEY)]
+            conn, [("SELECT", db), ("EXISTS", LEGACY_MARKER_KEY), ("GET", MARKER_KEY)]
         )
         if legacy_mark or mark is not None:
             marked_dbs[db] = bool(legacy_mark) or (isinstance(mark, bytes) and is_spare(db, mark))
-    execute_pipeline(link, [("SELECT", link.db)])
+    execute_pipeline(conn, [("SELECT", conn.db)])
     return marked_dbs
 
 
-def find_staging_databases(link: RedisConnection) -> set[int]:
+def find_staging_databases(conn: RedisConnection) -> set[int]:
     """Return current or leftover staging databases from `restore --replace`."""
-    return {db for db, is_unused in find_marked_databases(link).items() if is_unused}
+    return {db for db, is_unused in find_marked_databases(conn).items() if is_unused}
 
 
-def build_cleanup_commands(link: RedisConnection) -> list[CorrectiveCommand]:
+def build_cleanup_commands(conn: RedisConnection) -> list[CorrectiveCommand]:
     """Return commands that clean up after an unfinished `restore --replace`."""
-    marked_dbs = find_marked_databases(link)
+    marked_dbs = find_marked_databases(conn)
     in_use = [db for db, is_unused in marked_dbs.items() if not is_unused]
     unmark_commands = [
         CorrectiveCommand(db, (b"DEL", MARKER_KEY), "it is no key of the application")
@@ -121,20 +121,20 @@ def build_cleanup_commands(link: RedisConnection) -> list[CorrectiveCommand]:
     return [*drop_staging(marked_dbs.keys() - in_use), *unmark_commands]
 
 
-def count_libraries(link: RedisConnection) -> int:
+def count_libraries(conn: RedisConnection) -> int:
     """Count a server's function libraries, excluding the Sturdis offset library."""
-    libraries = link.call("FUNCTION", "LIST")
-    return len(libraries) - _has_stamp(link) if isinstance(libraries, tuple) else 0
+    libraries = conn.call("FUNCTION", "LIST")
+    return len(libraries) - _has_stamp(conn) if isinstance(libraries, tuple) else 0
 
 
-def _has_stamp(link: RedisConnection) -> bool:
-    reply = link.call(*stamp.READ_STAMP_COMMAND)
+def _has_stamp(conn: RedisConnection) -> bool:
+    reply = conn.call(*stamp.READ_STAMP_COMMAND)
     return isinstance(reply, tuple) and bool(reply)
 
 
-def get_server_version(link: RedisConnection) -> ServerVersion | None:
+def get_server_version(conn: RedisConnection) -> ServerVersion | None:
     """Return the server's version, or None if INFO is denied or it only emulates Redis."""
-    fields = client.info(link, "server")
+    fields = client.info(conn, "server")
     if isinstance(fields, Unavailable) or servers.detect_other_product(fields):
         return None
     return servers.parse_product_version(*servers.get_reported_version(fields))
@@ -202,14 +202,14 @@ class ServerCopier:
         source: RedisConnection,
         target: RedisConnection,
         address: Address,
-        tell: Callable[[CopyProgress], None],
+        on_progress: Callable[[CopyProgress], None],
         dialect: CopyCapabilities | None = None,
     ) -> None:
         self._dialect = dialect
         self._source = source
         self._target = target
         self._address = address
-        self._on_progress = tell
+        self._on_progress = on_progress
 
     def run(self, databases: Sequence[int], total: int) -> None:
         """Copy all data. On failure, delete the copied keys unless a client has changed them.

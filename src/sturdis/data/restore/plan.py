@@ -225,8 +225,10 @@ def _select_by_time(
     chain = started_chains[-1]
     is_last = started_chains[-1] is restorable[-1]
     snapshot = [candidate for candidate in chain.snapshots if candidate.time_ms <= time_ms][-1]
-    objects = [segment for segment in chain.segments if segment.place.time_ms < time_ms]
-    next_segment = next((entry for entry in chain.segments if entry.place.time_ms >= time_ms), None)
+    objects = [segment for segment in chain.segments if segment.position.time_ms < time_ms]
+    next_segment = next(
+        (entry for entry in chain.segments if entry.position.time_ms >= time_ms), None
+    )
     selection = _build_selection(chain, snapshot, objects, next_segment)
     if next_segment is None and not is_last and time_ms > (end := end_of(chain)).time_ms:
         gap_end = format_time_ms(restorable[len(started_chains)].snapshots[0].time_ms)
@@ -294,8 +296,10 @@ def _filter_by_prefix(histories: Collection[str], requested: AtOffset) -> set[st
 
 def _select_by_offset(chain: Chain, offset: int, *, is_last: bool) -> RestoreObjects:
     snapshot = [candidate for candidate in chain.snapshots if candidate.offset <= offset][-1]
-    objects = [segment for segment in chain.segments if segment.place.offset < offset]
-    next_segment = next((entry for entry in chain.segments if entry.place.offset >= offset), None)
+    objects = [segment for segment in chain.segments if segment.position.offset < offset]
+    next_segment = next(
+        (entry for entry in chain.segments if entry.position.offset >= offset), None
+    )
     selection = _build_selection(chain, snapshot, objects, next_segment)
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_offset=offset)
 
@@ -321,7 +325,7 @@ def _build_selection(
             why = f"segment {number} of {chain.name} is missing"
             raise AfterDamageError(why, last_intact.time_ms).about(chain.name)
         number = segment.next_number
-        last_intact = segment.place
+        last_intact = segment.position
     return RestoreObjects(chain, snapshot, required_objects, reaches_end=next_segment is None)
 
 

@@ -99,7 +99,7 @@ def resolve(
     chains: Sequence[Chain],
     wanted: RequestedPoint,
     queues: Collection[Queue] = (),
-    tell: ProgressCallback = lambda _step: None,
+    on_progress: ProgressCallback = lambda _step: None,
     *,
     deleted_jobs: FlushPredicate = lambda _flush: True,
 ) -> ResolvedPoint:
@@ -114,7 +114,7 @@ def resolve(
         restorable, unopened = encryption.find_searchable_chains(store, chains)
         with encryption.annotate_search_errors(unopened):
             choices = _find_pre_deletion_points(
-                store, restorable, requested=wanted, queues=queues, on_progress=tell
+                store, restorable, requested=wanted, queues=queues, on_progress=on_progress
             )
         choices = [replace(choice, doubt=str(unopened or "")) for choice in choices]
         if isinstance(wanted, BeforeBulkDeletion):
@@ -124,7 +124,7 @@ def resolve(
         index, skipped_flushes = flushes.choose_flush(
             [choice.accident for choice in choices if choice.accident],
             deleted_jobs,
-            lambda: iter_empty_flushes(store, restorable, tell),
+            lambda: iter_empty_flushes(store, restorable, on_progress),
         )
         return replace(choices[index], other_flushes=tuple(skipped_flushes))
     restorable = [chain for chain in chains if chain.snapshots]
@@ -161,10 +161,12 @@ def reject_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None
 
 
 def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
-    if any(place.offset == offset for place in chain.snapshots):
+    if any(position.offset == offset for position in chain.snapshots):
         return True
     preceding = [
-        segment_object for segment_object in chain.segments if segment_object.place.offset < offset
+        segment_object
+        for segment_object in chain.segments
+        if segment_object.position.offset < offset
     ][-1:]
     for segment in segments.read_segments(store, chain, preceding):
         if segment.head.start < offset <= segment.head.end:
@@ -240,11 +242,11 @@ def affects_queues(event: DeletionEvent, queues: Collection[Queue]) -> bool:
 
 
 def with_progress(
-    found: Iterator[StreamSegment], total: int, tell: ProgressCallback, doing: str
+    found: Iterator[StreamSegment], total: int, on_progress: ProgressCallback, doing: str
 ) -> Iterator[StreamSegment]:
     """Yield the segments, and report how many of `total` have been read."""
-    for done, segment in enumerate(found):
-        tell(CopyProgress(doing, done, total))
+    for completed, segment in enumerate(found):
+        on_progress(CopyProgress(doing, completed, total))
         yield segment
 
 
@@ -257,7 +259,7 @@ def _find_pre_deletion_points(
 ) -> list[ResolvedPoint]:
     """Return the point before each matching deletion, oldest first, or raise if none match."""
     matches, damaged = search_deletions(
-        store, whole=restorable, wanted=requested, queues=queues, tell=on_progress
+        store, whole=restorable, wanted=requested, queues=queues, on_progress=on_progress
     )
 
     gaps_from = cache(lambda number: find_chain_gaps(store, restorable[number:]))
@@ -293,7 +295,7 @@ def search_deletions(
     whole: Sequence[Chain],
     wanted: BeforeFlush | BeforeBulkDeletion,
     queues: Collection[Queue],
-    tell: ProgressCallback,
+    on_progress: ProgressCallback,
 ) -> tuple[list[tuple[int, DeletionEvent]], list[ChainGap]]:
     """Return matching deletions with their chain indexes, and any damaged intervals."""
     kinds: Collection[str] = FLUSH_KINDS
@@ -306,7 +308,7 @@ def search_deletions(
     flushes_only = {*kinds} <= {*FLUSH_KINDS}
     for number, chain in enumerate(whole):
         skipped: list[SegmentObject] = []
-        read = partial(_read_segments, store, skipped, tell, "searching the archive")
+        read = partial(_read_segments, store, skipped, on_progress, "searching the archive")
         traces = index.iter_traces(chain, read, bases, flushes_only=flushes_only)
         # Skip job counts for flushes, which would take as long as the restore itself.
         events = group_traces(index.add_job_counts(chain, traces, {"del"} & {*kinds}))
@@ -318,11 +320,13 @@ def search_deletions(
         ]
         for segment_object in dict.fromkeys(skipped):
             after = (
-                entry.place for entry in chain.segments if entry.number > segment_object.number
+                entry.position for entry in chain.segments if entry.number > segment_object.number
             )
             damaged.append(
                 ChainGap(
-                    segment_object.place.time_ms, next(after, segment_object.place).time_ms, None
+                    segment_object.position.time_ms,
+                    next(after, segment_object.position).time_ms,
+                    None,
                 )
             )
     return matches, damaged
@@ -342,14 +346,18 @@ def _read_segments(
 
 
 def iter_empty_flushes(
-    store: Store, whole: Sequence[Chain], tell: ProgressCallback
+    store: Store, whole: Sequence[Chain], on_progress: ProgressCallback
 ) -> Iterator[flushes.FlushId]:
     """Yield the flushes that deleted no jobs, according to the replication stream."""
     index = DeletionIndex(store)
     for chain in whole:
         skipped: list[SegmentObject] = []
         read = partial(
-            _read_segments, store, skipped, tell, "looking for the jobs that each flush deleted"
+            _read_segments,
+            store,
+            skipped,
+            on_progress,
+            "looking for the jobs that each flush deleted",
         )
         traces = index.iter_traces(chain, read, flushes_only=True)
         offsets = [

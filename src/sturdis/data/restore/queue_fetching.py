@@ -66,10 +66,12 @@ class QueueFetcher:
         self, content: PointContent, folder: Path, on_progress: ProgressCallback
     ) -> PointContent:
         def iter_snapshot() -> Iterator[bytes]:
-            done = 0
+            completed = 0
             for chunk in fetching.iter_verified(content.snapshot):
-                done += len(chunk)
-                on_progress(CopyProgress("finding the queues", done, content.record.size, "bytes"))
+                completed += len(chunk)
+                on_progress(
+                    CopyProgress("finding the queues", completed, content.record.size, "bytes")
+                )
                 yield chunk
 
         self._filter.start_pass()

@@ -85,8 +85,8 @@ class Replacement(Struct, frozen=True):
 def replace_data(
     request: RestoreRequest,
     target: TargetRequest,
-    agree: Callable[[Replacement], bool],
-    tell: ProgressCallback = lambda _step: None,
+    confirm: Callable[[Replacement], bool],
+    on_progress: ProgressCallback = lambda _step: None,
     on_undo: Callable[[str], None] = lambda _position: None,
 ) -> Replacement:
     """Replace all keys and functions on a running server without disconnecting clients.
@@ -95,9 +95,9 @@ def replace_data(
         request: The restore point. Must come from the server's own backup, unless the
             server is empty.
         target: The server, or one of its Sentinels.
-        agree: Called with the plan before any writes. If it returns False, the plan
+        confirm: Called with the plan before any writes. If it returns False, the plan
             is returned without being applied.
-        tell: Progress callback.
+        on_progress: Progress callback.
         on_undo: Called immediately with `Replacement.undo` if the server is flushed
             first.
 
@@ -112,40 +112,40 @@ def replace_data(
     store = open_store(request.store)
     address = connected.address
     with _connect(address, store) as server:
-        live.require_no_eviction(server.link, address)
+        live.require_no_eviction(server.conn, address)
         server.require_archived()
-        version = live.get_server_version(server.link)
+        version = live.get_server_version(server.conn)
         request = dataclasses.replace(request, has_later_writes=bool(server.keys()))
     with (
-        run.temporary_restore(request, tell, version) as (loaded, temp_server),
+        run.temporary_restore(request, on_progress, version) as (loaded, temp_server),
         run.wrap_target_errors(),
     ):
-        restored = replace(loaded, place=str(address), described=connected.description)
-        dialect = live.choose_dialect(temp_server.link, version, address)
+        restored = replace(loaded, destination=str(address), described=connected.description)
+        dialect = live.choose_dialect(temp_server.conn, version, address)
         with _connect(address, store) as server:
-            swap_plan = server.plan_swap(_measure_dataset(temp_server.link))
+            swap_plan = server.plan_swap(_measure_dataset(temp_server.conn))
             key_count = sum(server.keys().values())
             commands = [
                 *swap.build_commands(swap_plan, ()),
-                *server.diff_libraries(temp_server.link),
+                *server.diff_libraries(temp_server.conn),
             ]
             if swap_plan.empties_first:  # Otherwise a rejected copy changes nothing.
                 commands += build_sample_writes(swap.MARKER_KEY, dialect)
             server.require_allowed(commands, may_be_full=swap_plan.empties_first)
         replacement = Replacement(restored, key_count, swap_plan.empties_first)
-        if not agree(replacement):
+        if not confirm(replacement):
             return replacement
         with _connect(address, store) as server:
             undo = server.flush_all(on_undo) if swap_plan.empties_first else None
             with server.reserve_spare_databases(swap_plan):
                 server.stage_keys(
                     planned=swap_plan,
-                    source=temp_server.link,
+                    source=temp_server.conn,
                     dialect=dialect,
-                    tell=tell,
+                    on_progress=on_progress,
                     total=loaded.keys,
                 )
-                previous_position = server.swap_in(swap_plan, temp_server.link)
+                previous_position = server.swap_in(swap_plan, temp_server.conn)
         if undo is None:
             return replace(replacement, undo=previous_position)
         return replace(replacement, undo=undo, interim=previous_position)
@@ -161,7 +161,7 @@ class _LiveServer:
     """A connection to the server whose data is being replaced, with its backup location."""
 
     def __init__(self, conn: RedisConnection, store: Store) -> None:
-        self.link = conn
+        self.conn = conn
         self._store = store
         self._address = conn.address
         self._token = secrets.token_hex(8).encode()
@@ -169,17 +169,17 @@ class _LiveServer:
 
     def keys(self) -> dict[int, int]:
         """Return the number of keys in each database, excluding staging databases."""
-        staged = live.find_staging_databases(self.link)
+        staged = live.find_staging_databases(self.conn)
         return {
-            db: count for db, count in _measure_dataset(self.link).keys.items() if db not in staged
+            db: count for db, count in _measure_dataset(self.conn).keys.items() if db not in staged
         }
 
     def plan_swap(self, restored: DatasetSize) -> SwapPlan:
         """Plan how to replace the server's data with `restored`."""
-        setting = self.link.call("CONFIG", "GET", "databases")
+        setting = self.conn.call("CONFIG", "GET", "databases")
         require_success(setting, "CONFIG GET databases", self._address)
-        maxmemory = replies.get_int_field(_read_info(self.link, "memory"), "maxmemory")
-        current = replace(_measure_dataset(self.link), keys=self.keys())
+        maxmemory = replies.get_int_field(_read_info(self.conn, "memory"), "maxmemory")
+        current = replace(_measure_dataset(self.conn), keys=self.keys())
         databases = int(replies.decode_strings(setting)[-1])
         return swap.plan_swap(
             live=current,
@@ -197,7 +197,7 @@ class _LiveServer:
         Raises:
             ArchiveError: `archive.behind`.
         """
-        info = _read_info(self.link, "replication")
+        info = _read_info(self.conn, "replication")
         offset = replies.get_int_field(info, "master_repl_offset")
         replication_ids = info.get("master_replid", ""), info.get("master_replid2", "")
         try:
@@ -211,16 +211,16 @@ class _LiveServer:
         except ArchiveError as error:
             if error.code not in ("archive.behind", "archive.moment"):
                 raise
-            if self.keys() or live.count_libraries(self.link):
+            if self.keys() or live.count_libraries(self.conn):
                 raise self._not_archived_error(error.why) from error
             return False
         return True
 
     def _require_coverage(self, info: Mapping[str, str]) -> None:
         """Check the backup itself, since the process that replied may write to another location."""
-        coverage = status.wait_for_coverage(self._store, self.link, info, BACKUP_WAIT_SECONDS)
+        coverage = status.wait_for_coverage(self._store, self.conn, info, BACKUP_WAIT_SECONDS)
         # If the server's backlog cannot be read, a sole backup process is taken at its word.
-        is_trusted = coverage.is_unverified and status.count_archivers(self.link) == 1
+        is_trusted = coverage.is_unverified and status.count_archivers(self.conn) == 1
         if coverage.lacking and not is_trusted:
             raise point_not_found_error(coverage.lacking, "wait for the backup process to catch up")
 
@@ -230,10 +230,10 @@ class _LiveServer:
         with signals.defer_signals():
             # A full server rejects MULTI. Without ASYNC, the sentinels could mark the server as
             # down.
-            info, flushed = self.link.call_all([("INFO", "replication"), ("FLUSHALL", "ASYNC")])
+            info, flushed = self.conn.call_all([("INFO", "replication"), ("FLUSHALL", "ASYNC")])
             require_success(flushed, "FLUSHALL", self._address)
             on_undo(_parse_position(info))
-        while replies.get_int_field(_read_info(self.link, "memory"), "lazyfree_pending_objects"):
+        while replies.get_int_field(_read_info(self.conn, "memory"), "lazyfree_pending_objects"):
             clock.sleep(POLL_SECONDS)
         return _parse_position(info)
 
@@ -244,7 +244,7 @@ class _LiveServer:
         if set(spares) & set(self.keys()):
             raise _staging_conflict_error(self._address)
         try:
-            self._run(swap.build_flush_commands(live.find_staging_databases(self.link)))
+            self._run(swap.build_flush_commands(live.find_staging_databases(self.conn)))
             self._run(self._build_marker_commands({spare: spare for spare in spares}))
             yield
         finally:  # no markers remain after the swap
@@ -263,21 +263,21 @@ class _LiveServer:
         planned: SwapPlan,
         source: RedisConnection,
         dialect: CopyCapabilities | None,
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
         total: int,
     ) -> None:
         """Copy all keys into the spare databases."""
         pace = self._throttle()
         with KeyLog() as log:
             transfer = KeyTransfer(
-                source=source, target=self.link, address=self._address, log=log, dialect=dialect
+                source=source, target=self.conn, address=self._address, log=log, dialect=dialect
             )
             for db, spare in planned.spares.items():
                 transfer.select(db, spare)
                 for keys in transfer.scan_batches():
                     with signals.defer_signals():  # keys in transit would outlive the cleanup
                         transfer.copy(keys)
-                    tell(CopyProgress("copying keys", log.count, total, "keys"))
+                    on_progress(CopyProgress("copying keys", log.count, total, "keys"))
                     next(pace)
 
     def swap_in(self, planned: SwapPlan, source: RedisConnection) -> str | None:
@@ -307,7 +307,7 @@ class _LiveServer:
 
     def diff_libraries(self, source: RedisConnection) -> list[Command]:
         """Return the commands that give the server the function libraries of `source`."""
-        old = _read_libraries(self.link)
+        old = _read_libraries(self.conn)
         new = _read_libraries(source)
         deletions = [("FUNCTION", "DELETE", name) for name in old if old[name] != new.get(name)]
         loads = [("FUNCTION", "LOAD", new[name]) for name in new if new[name] != old.get(name)]
@@ -321,20 +321,20 @@ class _LiveServer:
         """
         spares = list(swap_plan.spares.values())
         exchanges = swap.build_swapdb_commands(swap_plan)
-        if len(self._find_marked_databases(self.link, spares)) != len(spares):
+        if len(self._find_marked_databases(self.conn, spares)) != len(spares):
             raise _staging_conflict_error(self._address)
         reads = _build_marker_queries(spares)
-        responses = self.link.call_all([*reads, ("INFO", "replication"), *flushes, *exchanges])
+        responses = self.conn.call_all([*reads, ("INFO", "replication"), *flushes, *exchanges])
         marks = responses[1 : len(reads) : 2]
         info = responses[len(reads)]
         results = responses[len(reads) + 1 + len(flushes) :]
-        done = [
+        changes = [
             command for command, result in zip(exchanges, results, strict=True) if result == b"OK"
         ]
-        if done == exchanges and all(map(self._is_own_marker, marks)):
+        if changes == exchanges and all(map(self._is_own_marker, marks)):
             return _parse_position(info)
         try:
-            self._run(done)  # swap back
+            self._run(changes)  # swap back
             for result in results:
                 require_success(result, _OPERATION_DESCRIPTION, self._address)
             raise _staging_conflict_error(self._address)
@@ -373,7 +373,7 @@ class _LiveServer:
         """
         with signals.defer_signals():
             self._run([("MULTI",)])
-            responses = self.link.call_all([*commands, ("DISCARD",)])
+            responses = self.conn.call_all([*commands, ("DISCARD",)])
         for reply in responses:
             # A full Redis 7.0 queues no command, but it checks the permissions first.
             is_full = isinstance(reply, ErrorReply) and reply.text.startswith("OOM")
@@ -382,7 +382,7 @@ class _LiveServer:
 
     def _run(self, commands: list[Command]) -> None:
         with signals.defer_signals():
-            responses = self.link.call_all(commands)
+            responses = self.conn.call_all(commands)
         for reply in responses:
             require_success(reply, _OPERATION_DESCRIPTION, self._address)
 
@@ -393,16 +393,16 @@ class _LiveServer:
         while True:
             if time.monotonic() >= due:
                 # A backup process is attached.
-                if status.wait_until_stored(self.link, 0, 0) is not None:
+                if status.wait_until_stored(self.conn, 0, 0) is not None:
                     self._wait_for_archiver(offset)
                 offset = replies.get_int_field(
-                    _read_info(self.link, "replication"), "master_repl_offset"
+                    _read_info(self.conn, "replication"), "master_repl_offset"
                 )
                 due = time.monotonic() + MAX_BACKUP_LAG_SECONDS
             yield
 
     def _wait_for_archiver(self, offset: int) -> None:
-        stored_offset = status.wait_until_stored(self.link, offset, BACKUP_WAIT_SECONDS)
+        stored_offset = status.wait_until_stored(self.conn, offset, BACKUP_WAIT_SECONDS)
         if stored_offset is None:
             raise self._not_archived_error("no backup process is connected to the server")
         if stored_offset < offset:

@@ -73,7 +73,7 @@ class LiveMeasurement(Struct, frozen=True):
     """A live server's key and job counts, with the matching position in its backup."""
 
     queues: Sequence[Queue]
-    place: LiveOffset
+    position: LiveOffset
     counted: KeyAndJobCounts
     problems: tuple[str, ...] = ()
     """Problems that fail the restore test even if the counts match."""
@@ -96,7 +96,7 @@ def run_restore_test(
     target: TargetRequest,
     address: str,
     server: str | None,
-    tell: ProgressCallback = lambda _step: None,
+    on_progress: ProgressCallback = lambda _step: None,
 ) -> RestoreTestResult:
     """Restore a backup to the server's current offset, compare them, and save the result.
 
@@ -104,7 +104,7 @@ def run_restore_test(
         target: The live server, which is not modified.
         address: The backup location.
         server: The temporary server's binary. Defaults to an installed or the embedded one.
-        tell: Called with progress updates.
+        on_progress: Called with progress updates.
 
     Raises:
         ArchiveError: `archive.behind` if the backup is not receiving the server's writes.
@@ -113,21 +113,24 @@ def run_restore_test(
     live_server = at_address(target, reads_only=True)
     live_server.require_one_server("archive test", status.suggest_cluster_backup())
     encryption.require_key_early(open_store(address))
-    return run_restore_test_at(live_server.address, address, server, tell)
+    return run_restore_test_at(live_server.address, address, server, on_progress)
 
 
 def run_restore_test_at(
-    source: Address, address: str, server: str | None, tell: ProgressCallback = lambda _step: None
+    source: Address,
+    address: str,
+    server: str | None,
+    on_progress: ProgressCallback = lambda _step: None,
 ) -> RestoreTestResult:
     """Run a restore test against a server whose address and credentials are resolved.
 
     Raises:
         SturdisError: Same as `run_restore_test`.
     """
-    with RedisConnection(source) as link:
-        measurement = measure(link, address)
+    with RedisConnection(source) as conn:
+        measurement = measure(conn, address)
     try:
-        return restore_and_compare(measurement, address, server, tell)[0]
+        return restore_and_compare(measurement, address, server, on_progress)[0]
     except DataError as error:
         if error.code == "data.newer_server":  # make `status` fail too
             failed_result = replace(
@@ -142,7 +145,7 @@ def restore_and_compare(
     live: LiveMeasurement,
     address: str,
     server: str | None,
-    tell: ProgressCallback = lambda _step: None,
+    on_progress: ProgressCallback = lambda _step: None,
     *,
     shortage: str = "",
 ) -> tuple[RestoreTestResult, StreamPosition]:
@@ -155,8 +158,8 @@ def restore_and_compare(
         SturdisError: Same as `run_restore_test`.
     """
     try:
-        request = RestoreRequest(address, live.place, server)
-        session = RestoreSession(request, tell, chains=live.chains)
+        request = RestoreRequest(address, live.position, server)
+        session = RestoreSession(request, on_progress, chains=live.chains)
         left_out = shortage and _NO_MEMORY_PREFIX + shortage
         try:
             return _load_and_compare(live, session, left_out), session.selection.snapshot
@@ -182,7 +185,7 @@ def _load_and_compare(
     ):
         require_complete_data(fetched)
         require_loaded(temp_server)
-        return compare(live, temp_server.link, session.store, left_out)
+        return compare(live, temp_server.conn, session.store, left_out)
 
 
 def record_failure(live: LiveMeasurement, store: Store, error: ArchiveError) -> str:
@@ -197,7 +200,7 @@ def record_failure(live: LiveMeasurement, store: Store, error: ArchiveError) -> 
     return recheck.advice
 
 
-def measure(link: RedisConnection, address: str, *, with_losses: bool = True) -> LiveMeasurement:
+def measure(conn: RedisConnection, address: str, *, with_losses: bool = True) -> LiveMeasurement:
     """Count a server's keys and jobs, and wait for the backup to reach that offset.
 
     If `with_losses` is false, job losses on the server do not fail the restore test.
@@ -207,8 +210,8 @@ def measure(link: RedisConnection, address: str, *, with_losses: bool = True) ->
         TargetError: `target.not_allowed`.
     """
     try:
-        counted_queues = _list_queues(link)
-        position, counts, info = _read_counts(link, counted_queues)
+        counted_queues = _list_queues(conn)
+        position, counts, info = _read_counts(conn, counted_queues)
     except RefusedError as error:
         raise TargetError(
             "target.not_allowed",
@@ -218,7 +221,7 @@ def measure(link: RedisConnection, address: str, *, with_losses: bool = True) ->
         ) from error
     if cause := diagnose_master_link(info):
         raise _backup_behind_error(address, cause, "fix the replica, or back up the master instead")
-    if status.wait_until_stored(link, 0, 0) is None:
+    if status.wait_until_stored(conn, 0, 0) is None:
         raise _backup_behind_error(address, "no backup process is connected to the server")
     store = open_store(address)
     seconds = (
@@ -226,7 +229,7 @@ def measure(link: RedisConnection, address: str, *, with_losses: bool = True) ->
         + status.get_store_timeout(lease.read(store))
         - status.MAX_STORE_DELAY_SECONDS
     )
-    coverage = status.wait_for_coverage(store, link, info, seconds)
+    coverage = status.wait_for_coverage(store, conn, info, seconds)
     if (lag_bytes := position.offset - (coverage.acknowledged or 0)) > 0:
         raise _backup_behind_error(
             address, f"{lag_bytes} bytes were not backed up within {seconds:.0f}s"
@@ -236,14 +239,14 @@ def measure(link: RedisConnection, address: str, *, with_losses: bool = True) ->
         loss_detection.find_last_restart_loss(store, coverage.chains) if with_losses else None
     )
     losses = (
-        (f"{key_loss}: {key_loss.format_advice(str(store), str(link.address))}",)
+        (f"{key_loss}: {key_loss.format_advice(str(store), str(conn.address))}",)
         if key_loss
         else ()
     )
     problems = (coverage.lacking,) if coverage.lacking else ()
     return LiveMeasurement(
         queues=counted_queues,
-        place=position,
+        position=position,
         counted=counts,
         problems=problems,
         losses=losses,
@@ -296,7 +299,7 @@ def compare(
 
 
 def _build_result(live: LiveMeasurement, differences: Sequence[str]) -> RestoreTestResult:
-    position = layout.format_position(live.place.histories[0], live.place.offset)
+    position = layout.format_position(live.position.histories[0], live.position.offset)
     keys = sum(live.counted.lasting.values())
     jobs = sum(live.counted.jobs)
     return RestoreTestResult(
@@ -309,14 +312,14 @@ def _build_result(live: LiveMeasurement, differences: Sequence[str]) -> RestoreT
     )
 
 
-def _list_queues(link: RedisConnection) -> list[Queue]:
+def _list_queues(conn: RedisConnection) -> list[Queue]:
     """Return up to `MAX_QUEUES` queues across all databases."""
-    all_queues = (queue for _db, names in queues.iter_queues_by_db(link) for queue in names)
+    all_queues = (queue for _db, names in queues.iter_queues_by_db(conn) for queue in names)
     return list(islice(all_queues, MAX_QUEUES))
 
 
 def _read_counts(
-    link: RedisConnection, counted_queues: Sequence[Queue]
+    conn: RedisConnection, counted_queues: Sequence[Queue]
 ) -> tuple[LiveOffset, KeyAndJobCounts, Mapping[str, str]]:
     """Return the offset, the counts and INFO replication, all from one transaction."""
     count_commands: list[Command] = []
@@ -324,9 +327,9 @@ def _read_counts(
         count_commands.append(("SELECT", queue.db or 0))
         count_commands += [(state.count, queue.key(state.part)) for state in STATES]
     infos: list[Command] = [("INFO", "replication"), ("INFO", "keyspace")]
-    *_queued, results = execute_pipeline(link, [("MULTI",), *infos, *count_commands, ("EXEC",)])
+    *_queued, results = execute_pipeline(conn, [("MULTI",), *infos, *count_commands, ("EXEC",)])
     replication, keyspace, *counts = results if isinstance(results, tuple) else ()
-    execute_pipeline(link, [("SELECT", link.db)])
+    execute_pipeline(conn, [("SELECT", conn.db)])
     parts = {name: replies.parse_subfields(value) for name, value in _parse_info(keyspace).items()}
     persistent_keys = {
         name: replies.get_int_field(fields, "keys") - replies.get_int_field(fields, "expires")

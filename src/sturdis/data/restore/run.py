@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import queues
@@ -73,7 +73,7 @@ OTHER_DATA_ERROR_CODES = ("server.no_memory", "data.newer_server")
 class RestoreResult(Struct, frozen=True):
     """The result of a restore."""
 
-    place: str
+    destination: str = field(name="place")
     """The destination directory or server address, or an empty string for a dry run."""
     time_ms: int
     """The time of the last restored write."""
@@ -125,7 +125,7 @@ class RestoreRequest:
 
 
 def restore(
-    request: RestoreRequest, folder: Path, tell: ProgressCallback = lambda _step: None
+    request: RestoreRequest, folder: Path, on_progress: ProgressCallback = lambda _step: None
 ) -> RestoreResult:
     """Restore a backup into a new directory.
 
@@ -134,7 +134,7 @@ def restore(
     Args:
         request: The restore point.
         folder: The destination directory, which must be empty or not exist.
-        tell: Progress callback.
+        on_progress: Progress callback.
 
     Raises:
         UsageError: `usage.store`.
@@ -144,7 +144,7 @@ def restore(
             (`data.not_proven`), or the data needs a newer server (`data.newer_server`).
         ServerError: No server binary was found, or `server.no_memory`.
     """
-    session = RestoreSession(request, tell)
+    session = RestoreSession(request, on_progress)
     archives.load_archive_record(folder)  # fail early if a newer version wrote the record
     files = CopyDestination(folder, suggest_again("restore", get_store(), "--into", "DIR"))
     with signals.interrupt_on_signal(), recording_damage(session.store), files.open_work_dir():
@@ -159,41 +159,43 @@ def restore(
     archives.save_archive_record(
         Path(copied.folder), source_archive
     )  # so a server can resume that backup
-    return replace(restored, place=copied.folder, server=find_installed_server(Path(copied.folder)))
+    return replace(
+        restored, destination=copied.folder, server=find_installed_server(Path(copied.folder))
+    )
 
 
 def preview_restore(
-    request: RestoreRequest, tell: ProgressCallback = lambda _step: None
+    request: RestoreRequest, on_progress: ProgressCallback = lambda _step: None
 ) -> RestoreResult:
     """Load a restore point into a temporary server and summarize its contents.
 
     Raises:
         SturdisError: Same as `restore`.
     """
-    with temporary_restore(request, tell) as (restored, _scratch):
+    with temporary_restore(request, on_progress) as (restored, _scratch):
         return restored
 
 
 def restore_into(
     request: RestoreRequest,
     target: TargetRequest,
-    agree: Callable[[RestoreResult], None],
-    tell: ProgressCallback = lambda _step: None,
+    confirm: Callable[[RestoreResult], None],
+    on_progress: ProgressCallback = lambda _step: None,
 ) -> RestoreResult:
     """Restore a backup into a running server that is empty and has no clients.
 
     Args:
         request: The restore point.
         target: The destination server.
-        agree: Called with the plan before any writes. Can raise an exception to cancel.
-        tell: Progress callback.
+        confirm: Called with the plan before any writes. Can raise an exception to cancel.
+        on_progress: Progress callback.
 
     Raises:
         TargetError: `target.in_use`, `target.refused`, or the server is unreachable.
         SturdisError: Same as `restore`.
     """
-    with stage_restore(request, check_destination(target), tell) as (restored, write):
-        agree(restored)
+    with stage_restore(request, check_destination(target), on_progress) as (restored, write):
+        confirm(restored)
         write()
         return restored
 
@@ -213,35 +215,35 @@ def check_destination(target: TargetRequest) -> RestoreDestination:
     connected = at_address(target, redis_url=True)
     connected.require_one_server("restore", "restore into a single server, or pass --into DIR")
     connected.require_master("restore")
-    with RedisConnection(connected.address) as link:
-        require_unused(link, connected.address)
-        return RestoreDestination(connected, get_server_version(link))
+    with RedisConnection(connected.address) as conn:
+        require_unused(conn, connected.address)
+        return RestoreDestination(connected, get_server_version(conn))
 
 
 @contextmanager
 def stage_restore(
-    request: RestoreRequest, into: RestoreDestination, tell: ProgressCallback
+    request: RestoreRequest, into: RestoreDestination, on_progress: ProgressCallback
 ) -> Iterator[tuple[RestoreResult, Callable[[], None]]]:
     """Load a restore point, and yield the plan and a function that applies it."""
     address = into.server.address
     with (
-        temporary_restore(request, tell, into.release) as (point, temp_server),
+        temporary_restore(request, on_progress, into.release) as (point, temp_server),
         wrap_target_errors(),
     ):
         database_note = f" (keys keep their own databases, not {address.db})" if address.db else ""
         restored = replace(
-            point, place=str(address), described=into.server.description + database_note
+            point, destination=str(address), described=into.server.description + database_note
         )
-        dialect = choose_dialect(temp_server.link, into.release, address)
+        dialect = choose_dialect(temp_server.conn, into.release, address)
 
         def write() -> None:
-            with RedisConnection(address, reply_seconds=None) as link:
-                require_unused(link, address)
+            with RedisConnection(address, reply_seconds=None) as conn:
+                require_unused(conn, address)
                 copier = ServerCopier(
-                    source=temp_server.link,
-                    target=link,
+                    source=temp_server.conn,
+                    target=conn,
                     address=address,
-                    tell=tell,
+                    on_progress=on_progress,
                     dialect=dialect,
                 )
                 copier.run(sorted(temp_server.keys()), restored.keys)
@@ -267,14 +269,14 @@ def wrap_target_errors() -> Iterator[None]:
 
 @contextmanager
 def temporary_restore(
-    request: RestoreRequest, tell: ProgressCallback, target: ServerVersion | None = None
+    request: RestoreRequest, on_progress: ProgressCallback, target: ServerVersion | None = None
 ) -> Iterator[tuple[RestoreResult, LoadedTempServer]]:
     """Restore to a temporary server, prepare its queues, and yield (result, server).
 
     Raises:
         SturdisError: Same as `restore`.
     """
-    session = RestoreSession(request, tell, target)
+    session = RestoreSession(request, on_progress, target)
     try:
         with (
             recording_damage(session.store),
@@ -338,7 +340,7 @@ def load_queues(
 
 
 def make_flush_checker(
-    store: str, server: str | None, tell: ProgressCallback, names: Collection[Queue] = ()
+    store: str, server: str | None, on_progress: ProgressCallback, names: Collection[Queue] = ()
 ) -> FlushPredicate:
     """Return a function that checks whether a flush deleted jobs by loading the prior data.
 
@@ -348,12 +350,15 @@ def make_flush_checker(
 
     def has_deleted_jobs(flush: DeletionEvent) -> bool:
         request = RestoreRequest(store, AtOffset(flush.offset, flush.history), server)
-        with load_queues(RestoreSession(request, tell), QueueFetcher()) as (_fetched, temp_server):
-            staging = set(find_staging_databases(temp_server.link))
-            temp_server.link.call("SELECT", 0)
+        with load_queues(RestoreSession(request, on_progress), QueueFetcher()) as (
+            _fetched,
+            temp_server,
+        ):
+            staging = set(find_staging_databases(temp_server.conn))
+            temp_server.conn.call("SELECT", 0)
             return any(
                 any(snapshot.counts.values())
-                for snapshot, db in iter_queue_snapshots(temp_server.link, is_alone=True)
+                for snapshot, db in iter_queue_snapshots(temp_server.conn, is_alone=True)
                 if flush.db in (None, db) and db not in staging
                 if not bases or snapshot.queue.base in bases
             )
@@ -374,19 +379,19 @@ class RestoreSession:
     def __init__(
         self,
         request: RestoreRequest,
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
         target: ServerVersion | None = None,
         chains: tuple[Chain, ...] = (),
     ) -> None:
         self._target = target
         self._request = request
-        self._on_progress = tell
+        self._on_progress = on_progress
         self.store = open_store(request.store)
         # Read first, so that the listing has everything that was stored by then.
         may_be_final = isinstance(request.wanted, Latest) and not request.has_later_writes
         self._has_followed_to_end = may_be_final and lease.has_followed_to_end(self.store)
         self._chains = chains or segments.load_chains(self.store)
-        deleted_jobs = make_flush_checker(request.store, request.server, tell)
+        deleted_jobs = make_flush_checker(request.store, request.server, on_progress)
         self.selection = select_restore_objects(
             self.store, self._chains, request.wanted, deleted_jobs
         )
@@ -506,20 +511,20 @@ class RestoreSession:
         # Jobs that finished after the restore point would run again.
         is_final = fetched.is_latest and unfinished_ms is None and self._has_followed_to_end
         pause = not is_final if self._request.pause is None else self._request.pause
-        _apply_changes(life.link, build_cleanup_commands(life.link))
-        life.link.call("SELECT", 0)
-        snapshots = list(iter_queue_snapshots(life.link, is_alone=True))
-        exempt = find_n8n_queues(life.link, snapshots) if pause and not self._request.pause else []
+        _apply_changes(life.conn, build_cleanup_commands(life.conn))
+        life.conn.call("SELECT", 0)
+        snapshots = list(iter_queue_snapshots(life.conn, is_alone=True))
+        exempt = find_n8n_queues(life.conn, snapshots) if pause and not self._request.pause else []
         changes = [
             change
             for queue, db in snapshots
             for change in prepare_queue(queue, db, pause=pause and queue.queue not in exempt)
         ]
-        _apply_changes(life.link, [DELETE_MIGRATION_MARKER, *changes])
-        life.link.call("SELECT", 0)
+        _apply_changes(life.conn, [DELETE_MIGRATION_MARKER, *changes])
+        life.conn.call("SELECT", 0)
         counts = {str(queue.queue): _drop_zero_counts(queue.counts) for queue, _db in snapshots}
         return RestoreResult(
-            place="",
+            destination="",
             time_ms=fetched.time_ms,
             position=fetched.position,
             is_latest=fetched.is_latest,
@@ -527,7 +532,7 @@ class RestoreSession:
             paused=pause,
             jobs=counts,
             keys=sum(life.keys().values()),
-            libraries=count_libraries(life.link),
+            libraries=count_libraries(life.conn),
             gaps=self.selection.gaps,
             idempotent_streams=fetched.idempotent_streams,
             n8n_queues=tuple(map(str, exempt)),
@@ -557,11 +562,11 @@ def require_loaded(scratch: LoadedTempServer) -> None:
         raise fetching.build_load_error("\n".join(refused))
 
 
-def _apply_changes(link: RedisConnection, changes: Sequence[CorrectiveCommand]) -> None:
+def _apply_changes(conn: RedisConnection, changes: Sequence[CorrectiveCommand]) -> None:
     """Run the commands without a transaction, since AOF replay may skip transactions."""
     try:
         execute_pipeline(
-            link,
+            conn,
             (command for change in changes for command in (("SELECT", change.db), change.words)),
         )
     except RefusedError as error:
@@ -652,14 +657,14 @@ def matches_minor_version(server: ServerBinary, wanted: str) -> bool:
 
 
 def iter_queue_snapshots(
-    link: RedisConnection, *, is_alone: bool = False
+    conn: RedisConnection, *, is_alone: bool = False
 ) -> Iterator[tuple[QueueSnapshot, int]]:
     """Yield a snapshot of each queue with its database number.
 
     `is_alone` is passed to `list_all_queues`.
     """
-    for db, names in queues.iter_queues_by_db(link, is_alone=is_alone):
-        for snapshot in queues.snapshot_queues(link, names):
+    for db, names in queues.iter_queues_by_db(conn, is_alone=is_alone):
+        for snapshot in queues.snapshot_queues(conn, names):
             yield snapshot, db
 
 

@@ -133,7 +133,7 @@ def run(
         store=store,
         owner=owner,
         login=server,
-        tell=notify,
+        notify=notify,
         keep=keep,
         stop=stop,
         renewing=Lock(),
@@ -177,7 +177,7 @@ class RestoreSource:
     owner: str
     login: Address
     """The address and credentials of the backed-up server."""
-    tell: Callable[[Notice], None]
+    notify: Callable[[Notice], None]
     keep: float | None
     """Retention period in seconds, or None to keep everything."""
     stop: Event
@@ -325,7 +325,7 @@ class _RequestHandler(LimitedHandler):
         """
         login = self._source.login
         replica = replace(login, host=test_host or login.host, port=port)
-        notify = self._source.tell
+        notify = self._source.notify
         try:
             if test_host:
                 self._run_restore_test(replica)
@@ -395,14 +395,14 @@ class _RequestHandler(LimitedHandler):
             baseline = restore_testing.measure(live, str(store))
             now_ms = restore_testing.get_conservative_now_ms(live)
         try:
-            selection = select_restore_objects(store, baseline.chains, baseline.place)
+            selection = select_restore_objects(store, baseline.chains, baseline.position)
             self._send(selection)
         except ArchiveError as error:
             restore_testing.record_failure(baseline, store, error)
             raise
         with RedisConnection(replica) as conn:
             result = restore_testing.compare(baseline, conn, store)
-        self._source.tell(RestoreTestFinished(result))
+        self._source.notify(RestoreTestFinished(result))
         is_renewed = baseline.is_backup_valid(result) and self._snapshot_and_prune(
             replica, selection, now_ms
         )
@@ -422,17 +422,17 @@ class _RequestHandler(LimitedHandler):
         try:
             with source.renewing:
                 if selection.segments and (stored := self._take_snapshot(replica, selection)).size:
-                    source.tell(SnapshotRenewed(stored.time_ms, stored.size))
+                    source.notify(SnapshotRenewed(stored.time_ms, stored.size))
                 is_stored = True
                 if source.keep is not None:
                     since = min(now_ms - round(1000 * source.keep), selection.snapshot.time_ms)
                     removed = archive.remove_expired(source.store, since, lambda _expired: None)
                     if removed.objects:
-                        source.tell(
+                        source.notify(
                             ObjectsPruned(len(removed.objects), removed.size, removed.since_ms)
                         )
         except SturdisError as error:
-            source.tell(RenewalFailed(error.what, error.why))
+            source.notify(RenewalFailed(error.what, error.why))
             return is_stored and error.code != "archive.damaged"
         return True
 

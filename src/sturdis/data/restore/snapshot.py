@@ -58,7 +58,7 @@ class SnapshotResult(Struct, frozen=True):
 def create_snapshot(
     address: str,
     server: str | None,
-    tell: ProgressCallback = lambda _step: None,
+    on_progress: ProgressCallback = lambda _step: None,
     chains: tuple[Chain, ...] = (),
 ) -> SnapshotResult:
     """Load the latest restore point and store a new snapshot after the last segment.
@@ -66,14 +66,14 @@ def create_snapshot(
     Args:
         address: The backup location.
         server: The server binary, or None for an installed one of the backed-up version.
-        tell: Progress callback.
+        on_progress: Progress callback.
         chains: The chains from a recent listing, which then determine the latest point.
 
     Raises:
         ServerError: `server.missing` if the required server version is not installed.
         SturdisError: Same as `restore`.
     """
-    session = RestoreSession(RestoreRequest(address, Latest(), server), tell, chains=chains)
+    session = RestoreSession(RestoreRequest(address, Latest(), server), on_progress, chains=chains)
     store = session.store
     selection = session.selection
     if not selection.segments:

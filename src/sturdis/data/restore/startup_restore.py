@@ -20,14 +20,17 @@ from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 
 
 def restore_if_empty(
-    folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
+    folder: Path,
+    address: str,
+    on_progress: Callable[[CopyProgress], None],
+    server: str | None = None,
 ) -> RestoreResult | None:
     """Restore the latest backup into a data directory, if the directory has no data.
 
     Args:
         folder: The data directory. It is never modified if it already has data.
         address: The backup location.
-        tell: Called with progress updates.
+        on_progress: Called with progress updates.
         server: The binary for the temporary server. Defaults to an installed one.
 
     Returns:
@@ -62,7 +65,7 @@ def restore_if_empty(
             was_here=known_archive is not None and known_archive.store == str(store),
         )
     try:
-        result = run.restore(RestoreRequest(address, Latest(), server), folder, tell)
+        result = run.restore(RestoreRequest(address, Latest(), server), folder, on_progress)
     except DataError as error:
         if error.code != "data.not_empty":
             raise
@@ -76,7 +79,10 @@ def restore_if_empty(
 
 
 def restore_group_if_empty(
-    folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
+    folder: Path,
+    address: str,
+    on_progress: Callable[[CopyProgress], None],
+    server: str | None = None,
 ) -> RestoreResult | None:
     """Run `restore_if_empty` on the first server of a Sentinel group, if no server has data."""
     servers = [folder / name for name in members.SERVERS]
@@ -84,7 +90,7 @@ def restore_group_if_empty(
         return None
     with data_folder.translate_os_errors(folder):
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return restore_if_empty(servers[0], address, tell, server)
+    return restore_if_empty(servers[0], address, on_progress, server)
 
 
 def _has_aof_files(folder: Path) -> bool:

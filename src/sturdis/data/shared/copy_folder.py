@@ -121,7 +121,7 @@ class CopyDestination:
         return guard.read_manifest(str(path), text)
 
     def copy(
-        self, origin: AofLocation, manifest: Manifest, tell: Callable[[CopyProgress], None]
+        self, origin: AofLocation, manifest: Manifest, on_progress: Callable[[CopyProgress], None]
     ) -> int:
         """Copy and verify the files that a server loads, and truncate the last one safely.
 
@@ -136,11 +136,11 @@ class CopyDestination:
                 Path(origin.folder) / os.fsdecode(item.name) for item in manifest.active_files
             ]
             total = sum(map(self._source.size, sources))
-            done = 0
+            completed = 0
             for path in sources:
                 for size in _write_file(self._source.read(path), self.parts / path.name):
-                    done += size
-                    tell(CopyProgress("copying", done, max(done, total), "bytes"))
+                    completed += size
+                    on_progress(CopyProgress("copying", completed, max(completed, total), "bytes"))
             truncated_bytes = [
                 self._verify_and_truncate(item, last=item is manifest.active_files[-1])
                 for item in manifest.active_files

@@ -19,9 +19,9 @@ OFFSET_LIBRARY_NAME = stamp.LIBRARY_NAME.encode()
 """The library in which a Sentinel deployment records its replication offset. Never copied."""
 
 
-def read_libraries(link: RedisConnection) -> Mapping[bytes, bytes] | Unavailable:
+def read_libraries(conn: RedisConnection) -> Mapping[bytes, bytes] | Unavailable:
     """Return a mapping of library names to source code."""
-    reply = link.call("FUNCTION", "LIST", "WITHCODE")
+    reply = conn.call("FUNCTION", "LIST", "WITHCODE")
     if isinstance(reply, ErrorReply):
         return Unavailable(reply.text)
     entries = reply if isinstance(reply, tuple) else ()

@@ -49,9 +49,9 @@ class KeyWrites(NamedTuple):
     writes: Iterator[Command]
 
 
-def is_older_than_redis_7(link: RedisConnection) -> bool:
+def is_older_than_redis_7(conn: RedisConnection) -> bool:
     """Return whether the server reports a version older than Redis 7.0."""
-    fields = info(link, "server")
+    fields = info(conn, "server")
     version = (
         None
         if isinstance(fields, Unavailable)
@@ -60,16 +60,16 @@ def is_older_than_redis_7(link: RedisConnection) -> bool:
     return version is not None and version.is_too_old
 
 
-def is_dragonfly(link: RedisConnection) -> bool:
+def is_dragonfly(conn: RedisConnection) -> bool:
     """Return whether the server identifies itself as Dragonfly."""
-    fields = info(link, "server")
+    fields = info(conn, "server")
     return not isinstance(fields, Unavailable) and servers.is_dragonfly(fields)
 
 
 def copy_all(
     source: RedisConnection,
     target: RedisConnection,
-    tell: Callable[[int], None],
+    on_progress: Callable[[int], None],
     *,
     without: bytes,
     passing: set[bytes],
@@ -81,7 +81,7 @@ def copy_all(
     Args:
         source: A server with no active writers.
         target: A server that only contains keys copied from `source`.
-        tell: Called with the number of keys copied so far.
+        on_progress: Called with the number of keys copied so far.
         without: A key in database 0 to skip.
         passing: Collects the keys that expire or may have expiring fields.
         fields_expire: Whether individual hash fields can expire.
@@ -103,7 +103,7 @@ def copy_all(
                 previous_keys = set(keys)
                 passing.update(_copy_batch(source, target, batch, dialect, on_existing))
                 copied += len(keys)
-                tell(copied)
+                on_progress(copied)
 
 
 def _copy_batch(

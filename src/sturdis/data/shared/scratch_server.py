@@ -39,13 +39,13 @@ _FLAGS_INDEX = 2
 _SUBCOMMANDS_INDEX = 9
 
 
-def get_write_command_arities(link: RedisConnection) -> dict[bytes, int]:
+def get_write_command_arities(conn: RedisConnection) -> dict[bytes, int]:
     """Return the arity of each write command, keyed by uppercase name.
 
     The arity counts the command name and its arguments. A negative value is a minimum.
     """
     arities: dict[bytes, int] = {}
-    for command in as_array(link.call("COMMAND")):
+    for command in as_array(conn.call("COMMAND")):
         name, arity, *_rest = as_array(command) or (None, None)
         if isinstance(name, bytes) and isinstance(arity, int) and _is_write_command(command):
             arities[name.upper()[:MAX_NAME_BYTES]] = arity
@@ -61,19 +61,19 @@ def _is_write_command(command: Reply) -> bool:
     )
 
 
-def scan_all_queues(link: RedisConnection) -> QueueScan:
+def scan_all_queues(conn: RedisConnection) -> QueueScan:
     """Read the queues in every database. Jobs must not change state during the scan."""
-    sizes = _count_keys(link)
+    sizes = _count_keys(conn)
     all_queues: list[QueueJobs] = []
     for db in sorted(sizes):
-        execute_pipeline(link, [("SELECT", db)])
-        all_queues.extend(_read_queues(link, db))
+        execute_pipeline(conn, [("SELECT", db)])
+        all_queues.extend(_read_queues(conn, db))
     return QueueScan(tuple(all_queues), sizes)
 
 
-def _count_keys(link: RedisConnection) -> dict[int, int]:
+def _count_keys(conn: RedisConnection) -> dict[int, int]:
     """Return the key count for each database."""
-    info = client.info(link, "keyspace")
+    info = client.info(conn, "keyspace")
     fields = {} if isinstance(info, Unavailable) else info
     return {
         int(name.removeprefix("db")): infos.get_int_field(infos.parse_subfields(value), "keys")
@@ -82,15 +82,15 @@ def _count_keys(link: RedisConnection) -> dict[int, int]:
     }
 
 
-def _find_queue_names(link: RedisConnection) -> list[Queue]:
+def _find_queue_names(conn: RedisConnection) -> list[Queue]:
     """Return the names that have a queue's key, as opposed to a job or scheduler named like one."""
     keys = [
         key
-        for keys in client.scan_batches(link)
+        for keys in client.scan_batches(conn)
         for key in keys
         if job_states.split_queue_key(key)[1] in QUEUE_KEYS
     ]
-    replies = execute_batches(link, ((("TYPE", key), ("HEXISTS", key, "name")) for key in keys))
+    replies = execute_batches(conn, ((("TYPE", key), ("HEXISTS", key, "name")) for key in keys))
     bases = set()
     for key, (kind, has_name) in zip(keys, replies, strict=True):
         base, part = job_states.split_queue_key(key)
@@ -99,12 +99,12 @@ def _find_queue_names(link: RedisConnection) -> list[Queue]:
     return [queue for queue in map(queue_from_base, sorted(bases)) if queue]
 
 
-def _read_queues(link: RedisConnection, db: int) -> Iterator[QueueJobs]:
+def _read_queues(conn: RedisConnection, db: int) -> Iterator[QueueJobs]:
     """Read all queues in the selected database using pipelined queries."""
-    names = _find_queue_names(link)
-    ids = dict(zip(names, queues.read_jobs(link, names), strict=True))
+    names = _find_queue_names(conn)
+    ids = dict(zip(names, queues.read_jobs(conn, names), strict=True))
     snapshots = queues.snapshot_queues(
-        link, names, jobs={name: job_ids.hashes for name, job_ids in ids.items()}
+        conn, names, jobs={name: job_ids.hashes for name, job_ids in ids.items()}
     )
     hashed_jobs = [
         (snapshot.queue, job)
@@ -112,7 +112,7 @@ def _read_queues(link: RedisConnection, db: int) -> Iterator[QueueJobs]:
         for job in sorted(ids[snapshot.queue].hashes)
     ]
     data = execute_pipeline(
-        link, (("HEXISTS", queue.key(job), "data") for queue, job in hashed_jobs)
+        conn, (("HEXISTS", queue.key(job), "data") for queue, job in hashed_jobs)
     )
     without_data: dict[Queue, set[bytes]] = {snapshot.queue: set() for snapshot in snapshots}
     for (queue, job), has_data in zip(hashed_jobs, data, strict=True):
@@ -126,7 +126,7 @@ def _read_queues(link: RedisConnection, db: int) -> Iterator[QueueJobs]:
             states={part.encode(): members for part, members in job_ids.states.items()},
             hashes=job_ids.hashes,
             without_data=frozenset(without_data[snapshot.queue]),
-            by_hash=dict(_infer_orphan_states(link, snapshot.queue, job_ids)),
+            by_hash=dict(_infer_orphan_states(conn, snapshot.queue, job_ids)),
             counter=snapshot.counter,
             waiting_list=_select_waiting_list(snapshot),
         )
@@ -141,13 +141,13 @@ def _select_waiting_list(snapshot: QueueSnapshot) -> bytes:
 
 
 def _infer_orphan_states(
-    link: RedisConnection, queue: Queue, ids: JobIds
+    conn: RedisConnection, queue: Queue, ids: JobIds
 ) -> Iterator[tuple[bytes, InferredJobState]]:
     """Yield each orphaned job's state according to its hash and its last event."""
     if not (orphans := sorted(ids.hashes.difference(*ids.states.values()))):
         return
-    last_states = events.read_last_states(link, queue)
-    (has_priorities,) = execute_pipeline(link, [("EXISTS", queue.key("pc"))])
+    last_states = events.read_last_states(conn, queue)
+    (has_priorities,) = execute_pipeline(conn, [("EXISTS", queue.key("pc"))])
     parts = [b":" + part.encode() for part in layout.FINISHED_CHILD_SUFFIXES]
     batches: Iterator[Sequence[Command]] = (
         (
@@ -158,7 +158,7 @@ def _infer_orphan_states(
         )
         for job in orphans
     )
-    for job, replies in zip(orphans, execute_batches(link, batches), strict=True):
+    for job, replies in zip(orphans, execute_batches(conn, batches), strict=True):
         fields, pending, finished, is_limited = replies
         values = [value if isinstance(value, bytes) else None for value in as_array(fields)]
         if values[0] is None:  # not a job hash, since every job has a timestamp
@@ -305,39 +305,39 @@ class TemporaryDataDir:
             temp_server.run_temporary_server(
                 self._server.path, self.path, arguments, meanwhile
             ) as (
-                link,
+                conn,
                 _address,
             ),
         ):
-            yield LoadedTempServer(link, self)
+            yield LoadedTempServer(conn, self)
 
 
 class LoadedTempServer:
     """A temporary server that has finished loading."""
 
-    def __init__(self, link: RedisConnection, folder: TemporaryDataDir) -> None:
-        self.link = link
+    def __init__(self, conn: RedisConnection, folder: TemporaryDataDir) -> None:
+        self.conn = conn
         self._folder = folder
 
     def scan_queues(self) -> QueueScan:
         """Scan the queues in all databases."""
-        return scan_all_queues(self.link)
+        return scan_all_queues(self.conn)
 
     def keys(self) -> dict[int, int]:
         """Return the number of keys in each non-empty database."""
-        return _count_keys(self.link)
+        return _count_keys(self.conn)
 
     def filter_existing_keys(self, db: int, keys: Sequence[bytes]) -> frozenset[bytes]:
         """Return the subset of `keys` that exist in database `db`."""
-        _selected, count = execute_pipeline(self.link, (("SELECT", db), ("EXISTS", *keys)))
+        _selected, count = execute_pipeline(self.conn, (("SELECT", db), ("EXISTS", *keys)))
         if count == len(keys):
             return frozenset(keys)
-        replies = execute_pipeline(self.link, (("EXISTS", key) for key in keys)) if count else []
+        replies = execute_pipeline(self.conn, (("EXISTS", key) for key in keys)) if count else []
         return frozenset(key for key, exists in zip(keys, replies, strict=False) if exists)
 
     def read_command_arities(self) -> dict[bytes, int]:
         """Return the arity of each command that can appear in an AOF, for the AOF scanner."""
-        return get_write_command_arities(self.link)
+        return get_write_command_arities(self.conn)
 
     def read_load_errors(self) -> tuple[str, ...]:
         """Return the log messages for commands that the server rejected while loading."""
@@ -354,7 +354,7 @@ class LoadedTempServer:
             commands = [
                 tuple(resolution.words) for resolution in resolutions if resolution.db == db
             ]
-            replies = self.link.call_all([("SELECT", db), ("MULTI",), *commands, ("EXEC",)])
+            replies = self.conn.call_all([("SELECT", db), ("MULTI",), *commands, ("EXEC",)])
             last = replies[-1]
             results = last if isinstance(last, tuple) else (last,)
             error = next((result for result in results if isinstance(result, ErrorReply)), None)
@@ -372,20 +372,20 @@ class LoadedTempServer:
         """Rewrite the AOF and return the new manifest, or None on failure."""
 
         def read_info() -> dict[str, str]:
-            return infos.parse(as_text(self.link.call("INFO", "persistence")))
+            return infos.parse(as_text(self.conn.call("INFO", "persistence")))
 
-        failed = rewrite.rewrite_and_wait(self.link, read_info) or rewrite.get_rewrite_error(
+        failed = rewrite.rewrite_and_wait(self.conn, read_info) or rewrite.get_rewrite_error(
             read_info()
         )
         return None if failed else self._folder.read_manifest()
 
     def write_test_key(self) -> None:
         """Write a test key to verify that newly appended data can be loaded."""
-        self.link.call_all([("SELECT", 0), ("SET", TEST_KEY, "1")])
+        self.conn.call_all([("SELECT", 0), ("SET", TEST_KEY, "1")])
 
     def delete_test_key(self) -> bool:
         """Delete the test key, and return whether it existed."""
-        return self.link.call_all([("SELECT", 0), ("DEL", TEST_KEY)])[-1] == 1
+        return self.conn.call_all([("SELECT", 0), ("DEL", TEST_KEY)])[-1] == 1
 
 
 @contextlib.contextmanager

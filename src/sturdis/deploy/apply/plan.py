@@ -407,13 +407,13 @@ class ClusterWriter(Protocol):
         """Wait until a workload has enough pods available for the next step."""
 
 
-def execute(plan: ApplyPlan, writer: ClusterWriter, done: Callable[[ApplyStep], None]) -> None:
+def execute(plan: ApplyPlan, writer: ClusterWriter, on_step: Callable[[ApplyStep], None]) -> None:
     """Execute the steps of a plan that modify the cluster.
 
     Args:
         plan: The confirmed plan.
         writer: Applies changes to the cluster.
-        done: Called with each completed step.
+        on_step: Called with each completed step.
 
     Raises:
         ClusterError: A step was rejected. The next run resumes from that step.
@@ -435,4 +435,4 @@ def execute(plan: ApplyPlan, writer: ClusterWriter, done: Callable[[ApplyStep], 
             writer.resume_failover()
         elif step.action is Action.AWAIT:
             writer.wait_available(step.ref)
-        done(step)
+        on_step(step)

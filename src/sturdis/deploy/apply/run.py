@@ -42,7 +42,7 @@ class ApplyResult:
     """The result of applying a deployment."""
 
     plan: ApplyPlan
-    done: bool
+    is_applied: bool
     """Whether the plan was carried out."""
     serves: bool
     """Whether the deployment became ready. False if nothing was applied or waiting was disabled."""
@@ -62,10 +62,10 @@ def apply(
     target: ClusterRequest | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[[ApplyPlan], bool],
+    confirm: Callable[[ApplyPlan], bool],
     adopt: bool = False,
     seconds: float | None = None,
-    done: Callable[[ApplyStep], None] = lambda _step: None,
+    on_step: Callable[[ApplyStep], None] = lambda _step: None,
     waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
 ) -> ApplyResult:
     """Deploy a spec to a cluster, and wait until the deployment is ready.
@@ -73,11 +73,11 @@ def apply(
     Args:
         target: The cluster. Defaults to the current context.
         spec: The deployment config. Defaults to `load_spec()`.
-        agree: Called with the plan before any changes. Returns whether to continue.
+        confirm: Called with the plan before any changes. Returns whether to continue.
         adopt: Take over objects not created by Sturdis, including their PVC.
         seconds: Readiness timeout, or 0 to skip waiting. The default for each pod is
             its startup timeout plus 120s.
-        done: Called with each completed step.
+        on_step: Called with each completed step.
         waiting: Called at least once per second until the deployment is ready.
 
     Raises:
@@ -91,11 +91,11 @@ def apply(
             cluster, desired_spec, secret, proxy_seconds=seconds, waiting=waiting
         )
         apply_plan = _build_plan(deployment, adopt=adopt, waits=seconds != 0)
-        if not agree(apply_plan):
-            return ApplyResult(apply_plan, done=False, serves=False, seconds=0.0)
+        if not confirm(apply_plan):
+            return ApplyResult(apply_plan, is_applied=False, serves=False, seconds=0.0)
         apply_plan = _pull_images(deployment, apply_plan)
         start = time.monotonic()
-        plan.execute(apply_plan, deployment, done)
+        plan.execute(apply_plan, deployment, on_step)
         if seconds is None:
             seconds = _default_rollout_timeout(desired_spec)
         if seconds:
@@ -114,7 +114,7 @@ def apply(
         nodes = get_server_nodes(cluster, desired_spec) if seconds else {}
         return ApplyResult(
             apply_plan,
-            done=True,
+            is_applied=True,
             serves=seconds > 0,
             seconds=elapsed,
             secret=secret,
@@ -130,8 +130,8 @@ def prepare(
     target: ClusterRequest | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[[ApplyPlan], bool],
-    done: Callable[[ApplyStep], None] = lambda _step: None,
+    confirm: Callable[[ApplyPlan], bool],
+    on_step: Callable[[ApplyStep], None] = lambda _step: None,
 ) -> ApplyResult:
     """Prepare the running servers for manifests that Argo CD, Flux or Helm will apply.
 
@@ -171,12 +171,14 @@ def prepare(
             suggested_config=suggestion.lines,
             old_node=takeover.get_old_node(desired_spec, facts),
         )
-        if not agree(apply_plan):
-            return ApplyResult(apply_plan, done=False, serves=False, seconds=0.0)
+        if not confirm(apply_plan):
+            return ApplyResult(apply_plan, is_applied=False, serves=False, seconds=0.0)
         apply_plan = _pull_images(deployment, apply_plan)
         start = time.monotonic()
-        plan.execute(apply_plan, deployment, done)
-        return ApplyResult(apply_plan, done=True, serves=False, seconds=time.monotonic() - start)
+        plan.execute(apply_plan, deployment, on_step)
+        return ApplyResult(
+            apply_plan, is_applied=True, serves=False, seconds=time.monotonic() - start
+        )
 
 
 def _require_preparable(spec: Spec, facts: ApplyFacts) -> None:

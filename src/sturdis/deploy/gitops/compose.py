@@ -241,9 +241,9 @@ def _build_config_files(spec: Spec, config: Manifest) -> dict[str, str]:
     )
     if spec.archive.store:
         archiver = pod_scripts.archive_name(spec)
-        place = ArchiverEndpoint(archiver, workload.ARCHIVE_PORT, workload.RESTORE_PORT)
+        endpoint = ArchiverEndpoint(archiver, workload.ARCHIVE_PORT, workload.RESTORE_PORT)
         files[workload.RESTORE_SCRIPT_FILENAME] = _set_script_variables(
-            pod_scripts.render_restore_script(spec, place),
+            pod_scripts.render_restore_script(spec, endpoint),
             archive_log=f"docker compose logs {archiver}",
         )
     for name in files.keys() & {workload.START_SCRIPT_FILENAME, workload.RESTORE_SCRIPT_FILENAME}:

@@ -32,7 +32,7 @@ ARCHIVER_REMOVED_WARNING = (
 class _StatefulSetSummary(Struct, frozen=True):
     """The StatefulSet settings that affect access to its data."""
 
-    place: str
+    location: str
     """The StatefulSet as NAMESPACE/NAME."""
     claim: str
     """The name of the first pod's PVC."""
@@ -161,8 +161,10 @@ def _check_data_safety(
         plan = replace(plan, problems=(*plan.problems, problem))
     elif after.is_plain and not before.is_plain:
         plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_REMOVED_WARNING))
-    if before.place != after.place:
-        change = f"{before.place} changes to {after.place}, so a sync would remove the server and"
+    if before.location != after.location:
+        change = (
+            f"{before.location} changes to {after.location}, so a sync would remove the server and"
+        )
     elif after.creates_claim and before.claim != after.claim:
         change = f"the PVC changes to {after.claim}, so a sync would"
     else:
@@ -186,7 +188,7 @@ def _summarize_stateful_set(stateful_set: Manifest | None) -> _StatefulSetSummar
                 claims += [source["claimName"]]
         init_containers = [container["name"] for container in pod.get("initContainers", ())]
         return _StatefulSetSummary(
-            place=f"{meta['namespace']}/{meta['name']}",
+            location=f"{meta['namespace']}/{meta['name']}",
             claim=claims[0],
             creates_claim=bool(templates),
             image=str(pod["containers"][0]["image"]),

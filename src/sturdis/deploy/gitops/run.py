@@ -51,7 +51,7 @@ def render(
     *,
     spec_file: Path | None = None,
     environment: str | None = None,
-    agree: Callable[[RenderPlan], None] | None = None,
+    confirm: Callable[[RenderPlan], None] | None = None,
     helm: bool = False,
     commands: Commands | None = None,
 ) -> RenderPlan:
@@ -63,7 +63,7 @@ def render(
             defaults if that is missing.
         environment: The environment that the Application deploys. Defaults to the
             one set in the config.
-        agree: Called before overwriting an edited file, or making a change that would
+        confirm: Called before overwriting an edited file, or making a change that would
             leave the server without its data. Can raise an exception to cancel. If
             None, nothing is written.
         helm: Whether to render a Helm chart instead.
@@ -87,8 +87,8 @@ def render(
     rendered = chart.render_chart(file, configured) if helm else tree.render_tree(file, source)
     plan = _build_plan(folder, file, rendered, sums_path=sums_path, commands=commands or Commands())
     plan = replace(plan, warnings=(*secret_advice, *plan.warnings))
-    if agree is not None:
-        _execute_plan(plan, folder, agree)
+    if confirm is not None:
+        _execute_plan(plan, folder, confirm)
     return plan
 
 
@@ -261,9 +261,9 @@ def render_compose(
     spec: Spec,
     *,
     environment: str | None = None,
-    agree: Callable[[RenderPlan], None] | None = None,
+    confirm: Callable[[RenderPlan], None] | None = None,
 ) -> RenderPlan:
-    """Write compose.yaml into `folder` and return the changes. See `render` for `agree`.
+    """Write compose.yaml into `folder` and return the changes. See `render` for `confirm`.
 
     `environment` is the environment that `spec` was loaded for. It is recorded in the file so that
     a later render cannot drop it by accident.
@@ -283,8 +283,8 @@ def render_compose(
     plan = compose.check_existing_file(
         plan, spec, environment, existing.get(tree.COMPOSE_FILENAME, "")
     )
-    if agree is not None:
-        _execute_plan(plan, folder, agree)
+    if confirm is not None:
+        _execute_plan(plan, folder, confirm)
     return plan
 
 

@@ -21,7 +21,7 @@ NOT_A_REPOSITORY_MESSAGE = "not a git repository"
 class WorkTree(Struct, frozen=True):
     """A directory's location within a Git work tree."""
 
-    place: Path
+    working_dir: Path
     """An existing directory to run Git commands in."""
     folder: str
     """The path relative to the work tree root, or empty for the root itself."""
@@ -32,19 +32,19 @@ class WorkTree(Struct, frozen=True):
         Raises:
             SpecError: `spec.work_tree` if a Git command failed.
         """
-        if "origin" not in (_run_git(self.place, "remote") or "").split():
+        if "origin" not in (_run_git(self.working_dir, "remote") or "").split():
             return None
-        address = _run_git(self.place, "remote", "get-url", "origin")
+        address = _run_git(self.working_dir, "remote", "get-url", "origin")
         return _strip_credentials(address) if address else None
 
     def list_yaml_files(self) -> list[Path]:
-        """Return the tracked YAML files below `place`.
+        """Return the tracked YAML files below `working_dir`.
 
         Raises:
             SpecError: `spec.work_tree` if a Git command failed.
         """
-        names = _run_git(self.place, "ls-files", "-z", "--", "*.yaml", "*.yml") or ""
-        return [self.place / name for name in names.split("\0") if name]
+        names = _run_git(self.working_dir, "ls-files", "-z", "--", "*.yaml", "*.yml") or ""
+        return [self.working_dir / name for name in names.split("\0") if name]
 
 
 def find_work_tree(folder: Path) -> WorkTree | None:

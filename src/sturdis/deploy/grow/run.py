@@ -75,7 +75,7 @@ class GrowResult:
     """The result of a volume expansion."""
 
     growth: GrowPlan
-    done: bool
+    is_applied: bool
     """Whether the plan was carried out."""
     seconds: float
     """Seconds from the first change until the new StatefulSet adopted its pod."""
@@ -87,9 +87,9 @@ def grow(
     target: ClusterRequest | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[[GrowPlan], bool],
+    confirm: Callable[[GrowPlan], bool],
     seconds: float = RESIZE_TIMEOUT_SECONDS,
-    done: Callable[[ApplyStep], None] = lambda _step: None,
+    on_step: Callable[[ApplyStep], None] = lambda _step: None,
     waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
 ) -> GrowResult:
     """Expand a deployment's volume to the configured size while its pod keeps running.
@@ -97,9 +97,9 @@ def grow(
     Args:
         target: The cluster. Defaults to the current context.
         spec: The deployment config. Defaults to `load_spec()`.
-        agree: Called with the plan before any changes. Returns whether to continue.
+        confirm: Called with the plan before any changes. Returns whether to continue.
         seconds: Timeout for each volume resize.
-        done: Called with each completed step.
+        on_step: Called with each completed step.
         waiting: Called at least once per second during the resize.
 
     Raises:
@@ -118,16 +118,22 @@ def grow(
         )
         members = [StatefulSetMember(cluster, desired_spec, number) for number in ordinals]
         return grow_deployment(
-            desired_spec, live, agree, done=done, waiting=waiting, seconds=seconds, members=members
+            desired_spec,
+            live,
+            confirm,
+            on_step=on_step,
+            waiting=waiting,
+            seconds=seconds,
+            members=members,
         )
 
 
 def grow_deployment(
     spec: Spec,
     live: ResizableDeployment,
-    agree: Callable[[GrowPlan], bool],
+    confirm: Callable[[GrowPlan], bool],
     *,
-    done: Callable[[ApplyStep], None] = lambda _step: None,
+    on_step: Callable[[ApplyStep], None] = lambda _step: None,
     waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
     seconds: float = RESIZE_TIMEOUT_SECONDS,
     members: Sequence[StatefulSetMember] = (),
@@ -137,10 +143,10 @@ def grow_deployment(
     facts = live.look()
     member_facts = [member.gather_facts(facts) for member in members]
     grow_plan = _build_plan(spec, facts, live, member_facts)
-    if not agree(grow_plan):
-        return GrowResult(grow_plan, done=False, seconds=0.0, ran_on=None)
+    if not confirm(grow_plan):
+        return GrowResult(grow_plan, is_applied=False, seconds=0.0, ran_on=None)
     start = time.monotonic()
-    execute(grow_plan.build_resize_plan(), live, done)
+    execute(grow_plan.build_resize_plan(), live, on_step)
     servers: Sequence[ResizableDeployment | StatefulSetMember] = members or [live]
     for server, state in zip(servers, member_facts or [facts], strict=True):
         if grow_plan.waits and state.claim is not None:
@@ -148,7 +154,7 @@ def grow_deployment(
     # The confirmation and the resize can take minutes.
     current_facts = facts if grow_plan.is_done else live.look()
     grow_plan = plan.refresh_stateful_set_step(spec, grow_plan, current_facts)
-    execute(grow_plan.build_recreate_plan(), live, done)
+    execute(grow_plan.build_recreate_plan(), live, on_step)
     old_pods = [state.pod for state in member_facts or [facts]]
     pods = (
         [_wait_for_adoption(server, grow_plan) for server in servers]
@@ -159,7 +165,9 @@ def grow_deployment(
         _get_uid(old) == _get_uid(new) for old, new in zip(old_pods, pods, strict=True) if old
     ]
     kept_running = all(same_pods) if same_pods else None
-    return GrowResult(grow_plan, done=True, seconds=time.monotonic() - start, ran_on=kept_running)
+    return GrowResult(
+        grow_plan, is_applied=True, seconds=time.monotonic() - start, ran_on=kept_running
+    )
 
 
 def _build_plan(

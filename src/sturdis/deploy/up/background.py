@@ -72,13 +72,13 @@ def _open_exclusive_log() -> BinaryIO:
 
 
 def start(
-    words: Sequence[str], tell: Callable[[str], None] = lambda _text: None
+    words: Sequence[str], on_progress: Callable[[str], None] = lambda _text: None
 ) -> LocalServerInfo | StartupFailure:
     """Run `sturdis up` as a detached process and wait until the server is ready.
 
     Args:
         words: Command-line arguments for `sturdis up`.
-        tell: Called after a successful start with any messages that preceded the banner,
+        on_progress: Called after a successful start with any messages that preceded the banner,
             such as those about restored or repaired data.
 
     Raises:
@@ -119,7 +119,7 @@ def start(
         lines = _read_log(Path(log.name), log_offset).splitlines()
         # The banner starts with the address, and the caller prints its own.
         if messages := list(takewhile(lambda line: result.url not in line, lines)):
-            tell("\n".join(messages))
+            on_progress("\n".join(messages))
     return result
 
 

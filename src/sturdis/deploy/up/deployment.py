@@ -255,7 +255,7 @@ class LocalDeployment:
     def _get_memory_warning(self) -> str:
         """Return a warning if the server has reached `maxmemory`, otherwise an empty string."""
         try:
-            info = ports.server_info(self.host.place, "memory")
+            info = ports.server_info(self.host.address, "memory")
         except OSError:  # The server has just exited, which is reported elsewhere.
             return ""
         limit = replies.get_int_field(info, "maxmemory")
@@ -303,7 +303,7 @@ def prepare(request: UpRequest) -> Iterator[LocalDeployment]:
         host = ServerRunner(
             server=offer.server,
             folder=folder,
-            place=probe_address,
+            address=probe_address,
             command=request.command,
             environ=environ,
         )

@@ -82,7 +82,7 @@ class ServerRunner:
         self,
         server: ServerBinary,
         folder: DataFolder,
-        place: ports.ProbeAddress,
+        address: ports.ProbeAddress,
         command: Sequence[str] = (),
         environ: Mapping[str, str] = MappingProxyType({}),
         *,
@@ -92,7 +92,7 @@ class ServerRunner:
     ) -> None:
         self._server = server
         self._folder = folder
-        self.place = place
+        self.address = address
         self.command = UserCommand(command, environ)
         self._probe_interval = every
         self._arguments = arguments
@@ -130,9 +130,9 @@ class ServerRunner:
         adopted = AdoptedProcess(orphan_pid) if orphan_pid is not None and life == 1 else None
         repair_result = None if adopted else self._before_start(life)
         self._process = process = adopted or self._spawn_server(life)
-        address = f"redis://{self.place.host}:{self.place.port}"
+        address = f"redis://{self.address.host}:{self.address.port}"
         self._folder.write_lock_holder(
-            LockHolder(os.getpid(), process.pid, address, self.place.socket)
+            LockHolder(os.getpid(), process.pid, address, self.address.socket)
         )
         _start_thread(lambda: self.events.put(ServerExited(life, process.wait())))
         _start_thread(self._probe, process, life, self._stop_probing)
@@ -143,7 +143,7 @@ class ServerRunner:
             # An adopted server was checked earlier, and killing it could lose jobs.
             if isinstance(process, AdoptedProcess):
                 return True
-            mismatches = readback.find_mismatches(self.place)
+            mismatches = readback.find_mismatches(self.address)
             if mismatches and not stop.is_set():
                 self._mismatches = mismatches
                 stop.set()
@@ -153,7 +153,12 @@ class ServerRunner:
             return mismatches == []
 
         run_probe_loop(
-            self.place, life, self._probe_interval, self.events.put, stop, confirm=confirm_settings
+            self.address,
+            life,
+            self._probe_interval,
+            self.events.put,
+            stop,
+            confirm=confirm_settings,
         )
 
     def wait_for_event(self) -> Event:
@@ -273,7 +278,7 @@ ProbeCallback = Callable[[ProbeReply | ProbeTimedOut | LoadProgressEvent], None]
 
 
 def run_probe_loop(
-    place: ProbeAddress,
+    address: ProbeAddress,
     life: int,
     every: float,
     emit: ProbeCallback,
@@ -287,13 +292,13 @@ def run_probe_loop(
     and the reply timeout, in seconds. The server is not reported as ready until `confirm` passes.
     """
     delay = MIN_PROBE_SECONDS
-    while not (ready := _probe_start(place, life, emit, confirm)) and not stop.wait(delay):
+    while not (ready := _probe_start(address, life, emit, confirm)) and not stop.wait(delay):
         delay = min(delay * 1.1, MAX_PROBE_SECONDS)
     delay = every
     while ready and not stop.wait(delay):
         started_at = time.monotonic()
         try:
-            emit(ProbeReply(life, ping(place, seconds=every)))
+            emit(ProbeReply(life, ping(address, seconds=every)))
         except OSError:
             emit(ProbeTimedOut(life))
         delay = max(0.0, every - (time.monotonic() - started_at))

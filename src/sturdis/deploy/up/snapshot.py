@@ -98,26 +98,26 @@ def _compute_digest(server: ServerBinary, folder: Path, appendonly: str) -> Repl
     settings = ("--appendonly", appendonly, *SERVER_ARGS)
     with (
         suppress(temp_server.ServerExitedError),
-        temp_server.run_temporary_server(server.path, folder, settings) as (link, _at),
+        temp_server.run_temporary_server(server.path, folder, settings) as (conn, _at),
     ):
-        _remove_expiring(link)
-        digest = link.call("DEBUG", "DIGEST")
+        _remove_expiring(conn)
+        digest = conn.call("DEBUG", "DIGEST")
         return digest if isinstance(digest, bytes) else None
     return None
 
 
-def _remove_expiring(link: "RedisConnection") -> None:
+def _remove_expiring(conn: "RedisConnection") -> None:
     """Delete keys with a TTL, such as locks, which might expire between the two digests."""
     from sturdis.access.redis import client
 
-    info = client.info(link, "keyspace")
+    info = client.info(conn, "keyspace")
     for name in {} if isinstance(info, Unavailable) else info:
         if name.startswith("db"):
-            client.execute_pipeline(link, [("SELECT", name.removeprefix("db"))])
-            for keys in client.scan_batches(link):
-                ttls = client.execute_pipeline(link, (("PTTL", key) for key in keys))
+            client.execute_pipeline(conn, [("SELECT", name.removeprefix("db"))])
+            for keys in client.scan_batches(conn):
+                ttls = client.execute_pipeline(conn, (("PTTL", key) for key in keys))
                 expiring = [key for key, ttl in zip(keys, ttls, strict=True) if ttl != _NO_EXPIRY]
-                client.execute_pipeline(link, (("DEL", key) for key in expiring))
+                client.execute_pipeline(conn, (("DEL", key) for key in expiring))
 
 
 _NO_EXPIRY = -1

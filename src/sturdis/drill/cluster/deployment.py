@@ -36,7 +36,7 @@ class DeploymentUnderTest:
 
     cluster: Cluster
     spec: Spec
-    place: ClusterDeployment
+    deployment: ClusterDeployment
     address: Address
     """The server's port-forwarded address, with credentials for the `sturdis` ACL user."""
     hooks: cluster_hooks.Hooks
@@ -56,12 +56,14 @@ class DeploymentUnderTest:
         Raises:
             ClusterError: `cluster.no_pod`, or the user lacks permission to read the pod.
         """
-        return kubernetes_pod.find_pod(self.cluster, self.place)
+        return kubernetes_pod.find_pod(self.cluster, self.deployment)
 
     def get_container_status(self, pod: Manifest) -> Manifest:
         """Return the server container's status, or an empty dict if it is not available yet."""
         statuses = container_statuses(pod)
-        return next((status for status in statuses if status["name"] == self.place.container), {})
+        return next(
+            (status for status in statuses if status["name"] == self.deployment.container), {}
+        )
 
     def server(self, pod: Manifest) -> HookContext:
         """Return the node, pod and container IDs used in hook placeholders."""
@@ -138,7 +140,7 @@ class DeploymentUnderTest:
             DrillError: `drill.not_served` on timeout.
             ClusterError: The user lacks permission to watch the pod.
         """
-        ref = self.place.pod
+        ref = self.deployment.pod
         deadline = time.monotonic() + seconds
         while (remaining := deadline - time.monotonic()) > 0:
             for pod in self.cluster.watch(POD, ref.namespace, name=ref.name, seconds=remaining):

@@ -89,7 +89,7 @@ class PodDeleteFault(ClusterFault):
         del number
         uid = self.on.get_pod()["metadata"]["uid"]
         self._started_at = time.monotonic()
-        self.on.cluster.delete(self.on.place.pod, uid=uid)
+        self.on.cluster.delete(self.on.deployment.pod, uid=uid)
         self._uid = uid
         return ()
 
@@ -252,7 +252,7 @@ class PodMemoryFullFault(ClusterFault):
         del number
         deployment = self.on
         limit = self._memory.get_maxmemory()
-        ref = deployment.place.pod
+        ref = deployment.deployment.pod
         secret = deployment.spec.access.password_secret or ""
         self._step = deployment.journal.note(
             SetPodConfiguration(

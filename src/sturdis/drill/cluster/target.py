@@ -71,7 +71,7 @@ def open_cluster_target(choices: DrillOptions) -> "Iterator[ClusterDrillTarget]"
     request = ClusterRequest(choices.target, choices.namespace, commands=commands)
 
     def declare_off(node: str) -> None:
-        doctor_fixes.mark_node_offline(request, spec, node=node, agree=lambda _plan: None)
+        doctor_fixes.mark_node_offline(request, spec, node=node, confirm=lambda _plan: None)
 
     objects.require_single_server(spec)
     with connect(request, spec) as (cluster, deployed):
@@ -98,7 +98,7 @@ class ClusterDrillTarget:
     declare_off: Callable[[str], None]
 
     @cached_property
-    def place(self) -> ClusterDeployment:
+    def deployment(self) -> ClusterDeployment:
         """The names of the deployment's Kubernetes objects."""
         return objects.build_cluster_deployment(self.spec)
 
@@ -106,13 +106,13 @@ class ClusterDrillTarget:
     def server(self) -> str:
         """The server's image, or an empty string if the pod cannot be read."""
         try:
-            pod = self.cluster.get(self.place.pod) or {"spec": {"containers": ()}}
+            pod = self.cluster.get(self.deployment.pod) or {"spec": {"containers": ()}}
         except ClusterError:
             return ""
         images = {
             container["name"]: str(container["image"]) for container in pod["spec"]["containers"]
         }
-        return images.get(self.place.container, "")
+        return images.get(self.deployment.container, "")
 
     def require_drill_labels(self, scenario: Scenario | None = None) -> None:
         """Check that the deployment exists, and that its namespace is marked for drills.
@@ -123,7 +123,7 @@ class ClusterDrillTarget:
             ClusterError: `cluster.no_pod`, or the cluster is unreachable.
             DrillError: `drill.not_marked`.
         """
-        pod = kubernetes_pod.find_pod(self.cluster, self.place)
+        pod = kubernetes_pod.find_pod(self.cluster, self.deployment)
         deployment.require_drill_label(self.cluster, Ref(NAMESPACE, self.spec.namespace))
         if scenario is not None and affects_node(scenario, self.hooks):
             node = pod["spec"].get("nodeName", "")
@@ -198,7 +198,7 @@ class ClusterDrillTarget:
             under_test = DeploymentUnderTest(
                 cluster=self.cluster,
                 spec=self.spec,
-                place=self.place,
+                deployment=self.deployment,
                 address=address,
                 hooks=self.hooks,
                 journal=journal,
@@ -218,7 +218,7 @@ class ClusterDrillTarget:
             )
 
     def _get_server_node(self) -> str | None:
-        pod = kubernetes_pod.find_pod(self.cluster, self.place)
+        pod = kubernetes_pod.find_pod(self.cluster, self.deployment)
         node: str | None = pod["spec"].get("nodeName")
         return node
 
@@ -243,7 +243,7 @@ class ClusterDrillTarget:
             password = kubernetes_pod.read_secret_password(
                 self.cluster, secret, self.spec.namespace, metadata.PASSWORD_KEY
             )
-        entry = Address(self.place.host, password=password)
+        entry = Address(self.deployment.host, password=password)
         return [
             stack.enter_context(PodLoadGenerator(self.cluster, pods, plan))
             for plan in run.build_load_plans(entry, tuple(pods.languages))

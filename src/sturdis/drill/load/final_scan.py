@@ -22,7 +22,7 @@ class _JobData(msgspec.Struct):
     uuid: str = ""
 
 
-def count_pending_jobs(link: RedisConnection, prefix: str, names: Sequence[str]) -> int:
+def count_pending_jobs(conn: RedisConnection, prefix: str, names: Sequence[str]) -> int:
     """Return the number of unfinished jobs in the queues, not counting orphans.
 
     One transaction counts all states, so a job that is changing state cannot be missed.
@@ -31,7 +31,7 @@ def count_pending_jobs(link: RedisConnection, prefix: str, names: Sequence[str])
         TargetError: The server is not responding or rejected the commands.
     """
     count_commands = [Queue(prefix, name).build_count_commands() for name in names]
-    *_queued, results = link.call_all([("MULTI",), *chain(*count_commands), ("EXEC",)])
+    *_queued, results = conn.call_all([("MULTI",), *chain(*count_commands), ("EXEC",)])
     if not isinstance(results, tuple):
         raise _read_denied_error(as_text(results))
     sizes = iter(results)
@@ -49,22 +49,22 @@ def scan_jobs(address: Address, prefix: str, names: Sequence[str]) -> JobScan:
     started_at = clock.now_ms()
     queues = [Queue(prefix, name) for name in names]
     try:
-        with RedisConnection(address) as link:
+        with RedisConnection(address) as conn:
             jobs = [
                 job
-                for queue, ids in zip(queues, read_jobs(link, queues), strict=True)
-                for job in _read_queue_jobs(link, queue, ids)
+                for queue, ids in zip(queues, read_jobs(conn, queues), strict=True)
+                for job in _read_queue_jobs(conn, queue, ids)
             ]
     except RefusedError as error:
         raise _read_denied_error(str(error)) from error
     return JobScan(started_at, tuple(jobs))
 
 
-def _read_queue_jobs(link: RedisConnection, queue: Queue, ids: JobIds) -> Iterator[ScannedJob]:
+def _read_queue_jobs(conn: RedisConnection, queue: Queue, ids: JobIds) -> Iterator[ScannedJob]:
     state_by_id = {job: state for state in JobState for job in ids.states.get(state.value, ())}
     job_ids = sorted(job for job in ids.hashes if b":" not in job)
     hashes = execute_pipeline(
-        link, (("HMGET", queue.key(job), *JOB_HASH_FIELDS) for job in job_ids)
+        conn, (("HMGET", queue.key(job), *JOB_HASH_FIELDS) for job in job_ids)
     )
     for job, fields in zip(job_ids, hashes, strict=True):
         if not isinstance(fields, tuple):

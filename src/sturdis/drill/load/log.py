@@ -61,9 +61,9 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
         write fails.
         """
         if not events:
-            done: Future[None] = Future()
-            done.set_result(None)
-            return done
+            written: Future[None] = Future()
+            written.set_result(None)
+            return written
         with self._wakeup:
             if self._closing:
                 raise ValueError("the log is closed")

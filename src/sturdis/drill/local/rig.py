@@ -253,8 +253,8 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         Raises:
             TargetError: The server is not responding.
         """
-        with RedisConnection(self.address) as link:
-            return link.call(*command)
+        with RedisConnection(self.address) as conn:
+            return conn.call(*command)
 
     def info(self) -> dict[str, str]:
         """Return the INFO fields, or an empty dict if the server does not respond."""

@@ -72,13 +72,13 @@ class FsyncMonitor(AbstractContextManager["FsyncMonitor"]):
     """Samples a server's fsync state about every millisecond, until the server dies."""
 
     def __init__(self, address: Address) -> None:
-        self._link: RedisConnection | None = None
+        self._conn: RedisConnection | None = None
         self._latest_sample = FsyncSample()
         commands: list[Command] = [("EVAL", SAMPLE_SCRIPT, 0), ("WAIT", 1, 1)]
         with suppress(SturdisError):
-            self._link = RedisConnection(address, reply_seconds=REPLY_TIMEOUT_SECONDS)
-            self._link.send(*commands * SAMPLE_COUNT)
-            self._latest_sample = parse_fsync_sample(self._link.receive())
+            self._conn = RedisConnection(address, reply_seconds=REPLY_TIMEOUT_SECONDS)
+            self._conn.send(*commands * SAMPLE_COUNT)
+            self._latest_sample = parse_fsync_sample(self._conn.receive())
 
     def read_last_sample(self) -> FsyncSample:
         """Return the last sample before the server was killed.
@@ -92,11 +92,11 @@ class FsyncMonitor(AbstractContextManager["FsyncMonitor"]):
         return replace(last, late=last.delayed - first)
 
     def _drain_samples(self) -> FsyncSample:
-        if self._link is None:
+        if self._conn is None:
             return FsyncSample()
         try:
             for number in range(2 * SAMPLE_COUNT - 1):
-                reply = self._link.receive()
+                reply = self._conn.receive()
                 if number % 2:
                     self._latest_sample = parse_fsync_sample(reply)
         except SturdisError:
@@ -104,8 +104,8 @@ class FsyncMonitor(AbstractContextManager["FsyncMonitor"]):
         return FsyncSample()
 
     def __exit__(self, *_error: object) -> None:
-        if self._link is not None:
-            self._link.close()
+        if self._conn is not None:
+            self._conn.close()
 
 
 def parse_fsync_sample(reply: Reply) -> FsyncSample:
@@ -152,7 +152,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
     def __init__(self, address: Address, owned: Callable[[], int | None]) -> None:
         self._address = address
         self._get_supervised_pid = owned
-        self._link = ReconnectingConnection(address)
+        self._conn = ReconnectingConnection(address)
         self._start_time = ""
         self._answered_at = 0
         self.pid = 0
@@ -197,7 +197,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         )
 
     def close(self) -> None:
-        self._link.close()
+        self._conn.close()
 
     def __exit__(self, *_error: object) -> None:
         self.close()
@@ -205,7 +205,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
     def info(self) -> Mapping[str, str]:
         """Return the INFO fields, or an empty mapping if the server does not respond."""
         try:
-            (reply,) = self._link.call_all([("INFO",)])
+            (reply,) = self._conn.call_all([("INFO",)])
         except SturdisError:
             return {}
         self._answered_at = CLOCK.now()

@@ -119,11 +119,11 @@ class Shim:
             "STURDIS_SHIM_FOLDER": str(self._data),
         }
 
-    def set_fsync_delay(self, least: float, most: float, seed: int) -> None:
-        """Randomly delay each fsync by `least` to `most` seconds. Pass 0 for both to disable."""
+    def set_fsync_delay(self, min_seconds: float, max_seconds: float, seed: int) -> None:
+        """Randomly delay each fsync by `min_seconds` to `max_seconds`. Zero disables the delay."""
         self._write_field(ControlField.DICE, seed & (1 << 62) - 1)
-        self._write_field(ControlField.LEAST_DELAY, round(least * NS_PER_SECOND))
-        self._write_field(ControlField.MOST_DELAY, round(most * NS_PER_SECOND))
+        self._write_field(ControlField.LEAST_DELAY, round(min_seconds * NS_PER_SECOND))
+        self._write_field(ControlField.MOST_DELAY, round(max_seconds * NS_PER_SECOND))
 
     def fail_next_fsyncs(self, count: int) -> None:
         """Make the next `count` fsyncs of incremental AOFs fail with EIO."""

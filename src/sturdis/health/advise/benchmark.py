@@ -44,11 +44,11 @@ COMPLETED_KEY = "bull:advise:completed"
 """The key used to count the load generator's completed jobs."""
 
 
-def run(link: RedisConnection, data_bytes: int, asked: str | None = None) -> Benchmark:
+def run(conn: RedisConnection, data_bytes: int, asked: str | None = None) -> Benchmark:
     """Measure CPU time per job on a temporary server configured like the connected one.
 
     Args:
-        link: A connection to the server whose settings are copied.
+        conn: A connection to the server whose settings are copied.
         data_bytes: The payload size of each job.
         asked: The server binary, as for `up --server`, or None to use an installed one.
 
@@ -57,7 +57,7 @@ def run(link: RedisConnection, data_bytes: int, asked: str | None = None) -> Ben
             exited or processed no jobs (`server.exited`).
     """
     server = servers.choose_server(binaries.iter_candidates(asked, None)).server
-    settings = [arg for name, value in _read_settings(link) for arg in (f"--{name}", value)]
+    settings = [arg for name, value in _read_settings(conn) for arg in (f"--{name}", value)]
     with tempfile.TemporaryDirectory(prefix="sturdis-advise-") as name:
         folder = Path(name)
         try:
@@ -66,7 +66,7 @@ def run(link: RedisConnection, data_bytes: int, asked: str | None = None) -> Ben
                 address,
             ):
                 return _measure(
-                    link=temp_conn,
+                    conn=temp_conn,
                     address=address,
                     folder=folder,
                     server=server,
@@ -85,25 +85,25 @@ def _benchmark_error(server: ServerBinary, why: str) -> ServerError:
     )
 
 
-def _read_settings(link: RedisConnection) -> Iterator[tuple[str, str]]:
+def _read_settings(conn: RedisConnection) -> Iterator[tuple[str, str]]:
     """Yield the settings to copy. If the server rejects CONFIG, the defaults are used."""
     for name in COPIED_SETTINGS:
-        reply = link.call("CONFIG", "GET", name)
+        reply = conn.call("CONFIG", "GET", name)
         value = as_text(reply[1]) if isinstance(reply, tuple) and reply else None
         if value is not None and _SAFE_VALUE_PATTERN.fullmatch(value):
             yield name, value
 
 
 def _measure(
-    link: RedisConnection, address: Address, folder: Path, server: ServerBinary, data_bytes: int
+    conn: RedisConnection, address: Address, folder: Path, server: ServerBinary, data_bytes: int
 ) -> Benchmark:
-    before = _read_cpu_seconds(link)
+    before = _read_cpu_seconds(conn)
     jobs = _choose_job_count(data_bytes)
     arguments = (address.path, str(jobs), str(data_bytes))
     with (folder / "load.log").open("wb") as log:
         load = process.start([*process.RUN_MODULE, LOAD_MODULE, *arguments], folder, log, ())
         try:
-            completed = _wait_for_jobs(link, jobs)
+            completed = _wait_for_jobs(conn, jobs)
         finally:
             load.kill()
             load.wait()
@@ -112,7 +112,7 @@ def _measure(
         raise _benchmark_error(
             server, ": ".join((f"no job was completed in {TIMEOUT_SECONDS:.0f}s", *last_line))
         )
-    return Benchmark(str(server), completed, data_bytes, _read_cpu_seconds(link) - before)
+    return Benchmark(str(server), completed, data_bytes, _read_cpu_seconds(conn) - before)
 
 
 def _choose_job_count(data_bytes: int) -> int:
@@ -120,19 +120,19 @@ def _choose_job_count(data_bytes: int) -> int:
     return max(MIN_JOBS, jobs - jobs % MIN_JOBS)
 
 
-def _wait_for_jobs(link: RedisConnection, jobs: int) -> int:
+def _wait_for_jobs(conn: RedisConnection, jobs: int) -> int:
     """Wait for all jobs to complete or time out, and return the number completed."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     pause = threading.Event()
     while True:
-        completed = as_int(link.call("ZCARD", COMPLETED_KEY))
+        completed = as_int(conn.call("ZCARD", COMPLETED_KEY))
         if completed >= jobs or time.monotonic() > deadline:
             return completed
         pause.wait(POLL_SECONDS)
 
 
-def _read_cpu_seconds(link: RedisConnection) -> float:
+def _read_cpu_seconds(conn: RedisConnection) -> float:
     """Return the server's CPU time in seconds, for the main thread if available."""
-    info: Mapping[str, str] = parse(as_text(execute_pipeline(link, [("INFO", "cpu")])[0]))
+    info: Mapping[str, str] = parse(as_text(execute_pipeline(conn, [("INFO", "cpu")])[0]))
     suffix = "_main_thread" if "used_cpu_user_main_thread" in info else ""
     return float(info[f"used_cpu_user{suffix}"]) + float(info[f"used_cpu_sys{suffix}"])

@@ -178,7 +178,7 @@ def _check_backup_location(
 def _read_master_infos(server: ConnectedServer) -> list[Mapping[str, str]]:
     """Return the INFO of every master, or nothing if any is unavailable."""
     with server.link() as conn, Masters(conn) as masters:
-        infos = [client.info(link, "all") for link in masters.links.values()]
+        infos = [client.info(master, "all") for master in masters.conns.values()]
         readable = [info for info in infos if not isinstance(info, Unavailable)]
         return readable if len(readable) == len(infos) and not masters.failures else []
 

@@ -80,21 +80,21 @@ def defer_conflicting_steps(report: Diagnoses) -> Diagnoses:
             if other is not finding and other.node in ("", finding.node)
         ]
         findings.append(
-            finding.with_explanation(_defer_steps(finding.explanation, finding.place, others))
+            finding.with_explanation(_defer_steps(finding.explanation, finding.queue_label, others))
         )
     notes = [
-        replace(note, explanation=_defer_steps(note.explanation, note.place, blockers))
+        replace(note, explanation=_defer_steps(note.explanation, note.queue_label, blockers))
         for note in report.structured_notes
     ]
     return replace(report, found=findings, notes=()).with_findings(notes=notes)
 
 
-def _defer_steps(explanation: Explanation, place: str, blockers: _Blockers) -> Explanation:
+def _defer_steps(explanation: Explanation, queue_label: str, blockers: _Blockers) -> Explanation:
     steps: list[Step] = []
     remaining = explanation.steps
     while procedure := select_first_step(remaining):  # half a procedure is not safe to show
         remaining = remaining[len(procedure) :]
-        deferral = next(_iter_deferrals(procedure, place, blockers), None)
+        deferral = next(_iter_deferrals(procedure, queue_label, blockers), None)
         if deferral is None:
             steps += procedure
             continue
@@ -106,7 +106,7 @@ def _defer_steps(explanation: Explanation, place: str, blockers: _Blockers) -> E
 
 
 def _iter_deferrals(
-    procedure: Steps, place: str, blockers: _Blockers
+    procedure: Steps, queue_label: str, blockers: _Blockers
 ) -> Iterator[tuple[Diagnosis, Step]]:
     """Yield each finding that rules out a procedure, with the step to show instead."""
     for step in procedure:
@@ -114,7 +114,9 @@ def _iter_deferrals(
         # "Restore first" still applies afterwards, unlike the export around a restart.
         precautions = () if step.may_lose_data else step.precautions
         for blocker, conflict in blockers:
-            if effect in conflict.effects and (blocker.place == place or not conflict.is_per_queue):
+            if effect in conflict.effects and (
+                blocker.queue_label == queue_label or not conflict.is_per_queue
+            ):
                 text = (
                     f"{conflict.remedy} first (see the {blocker.id} finding), and check again. "
                     f"Until then, do not {_ACTIONS[effect]}"

@@ -63,7 +63,7 @@ class BackedUpLoss(Struct, frozen=True):
     subject: str
     at: float
     places: tuple[str, ...]
-    """The affected queues, named as in `Diagnosis.place`. An empty name means the server."""
+    """The affected queues, named as in `Diagnosis.queue_label`. An empty name means the server."""
     kind: str = ""
     """The deletion type, such as `flush`, or an empty string if unknown."""
     jobs: int | None = None
@@ -124,7 +124,7 @@ class Diagnosis(Struct, frozen=True):
     structure: Explanation | None = None
     """None if the finding was built from text or stored by an older version. See `explanation`."""
     cause_place: str = ""
-    """The queue of the `caused_by` finding, if that is another queue. See `place`."""
+    """The queue of the `caused_by` finding, if that is another queue. See `queue_label`."""
 
     @classmethod
     def create(
@@ -173,7 +173,9 @@ class Diagnosis(Struct, frozen=True):
     @property
     def explanation(self) -> Explanation:
         """The summary, evidence, causes and steps."""
-        return self.structure or Explanation.from_text(self.seen, self.why, self.do, self.place)
+        return self.structure or Explanation.from_text(
+            self.seen, self.why, self.do, self.queue_label
+        )
 
     @property
     def steps(self) -> Steps:
@@ -231,7 +233,7 @@ class Diagnosis(Struct, frozen=True):
         return self.with_explanation(self.explanation.drop_unlikely_causes())
 
     @property
-    def place(self) -> str:
+    def queue_label(self) -> str:
         """The queue's display name with prefix and database, or an empty string for no queue."""
         if self.prefix is None:
             return make_printable(self.queue)
@@ -291,8 +293,8 @@ class QueueTableRow(Struct, frozen=True):
 class Concern(Struct, frozen=True):
     """A possible problem with too little evidence for a finding. See the notes and facts."""
 
-    place: str
-    """The queue's display name (see `Diagnosis.place`), or an empty string for the server."""
+    queue_label: str
+    """The queue's display name (see `Diagnosis.queue_label`), or an empty string for the server."""
     status: str
     """A short table label for a queue, or a clause in the summary line for the server."""
 
@@ -303,8 +305,8 @@ class TimelineEntry(Struct, frozen=True):
     at: float
     """Seconds since the epoch."""
     event: str
-    place: str = ""
-    """The queue's display name (see `Diagnosis.place`). Empty for server and log events."""
+    queue_label: str = ""
+    """The queue's display name (see `Diagnosis.queue_label`). Empty for server and log events."""
     kind: Literal["start", "completion", ""] = ""
     """Marks the start of Redis or a worker, and the queue's last completed job."""
 
@@ -334,7 +336,7 @@ class Diagnoses(Struct, frozen=True):
     other_errors: Sequence[LoggedError] = ()
     """The most frequent non-Redis errors in the logs."""
     facts: Sequence[tuple[str, str]] = ()
-    """Unusual observations as (queue, text) pairs. Queues are named as in `Diagnosis.place`."""
+    """Unusual observations as pairs of a `Diagnosis.queue_label` and a text."""
     commands: Commands = DEFAULT_COMMANDS
     doubtful: Sequence[str] = ()
     """Queues with jobs waiting behind active jobs that may be hung or have no worker."""
@@ -366,7 +368,7 @@ class Diagnoses(Struct, frozen=True):
             self,
             found=rank_diagnoses([*self.found, *diagnoses]),
             notes=(*self.notes, *map(str, notes)),
-            facts=(*self.facts, *((fact.place, fact.text) for fact in facts)),
+            facts=(*self.facts, *((fact.queue_label, fact.text) for fact in facts)),
             note_structures=(*self.note_structures, *structures),
         )
 
@@ -382,7 +384,9 @@ class Diagnoses(Struct, frozen=True):
 
     def _look_up_notes(self, entries: Iterable[tuple[str, str]]) -> list[Note]:
         structures = {str(note): note for note in self.note_structures}
-        plain_notes = (Note.create(text, subject=place, summary=text) for place, text in entries)
+        plain_notes = (
+            Note.create(text, subject=queue_label, summary=text) for queue_label, text in entries
+        )
         return [structures.get(str(note), note) for note in plain_notes]
 
     @property

@@ -42,12 +42,12 @@ def log_result(result: Diagnoses) -> None:
     if not logger.is_enabled:
         return
     for finding in result.found:
-        location = finding.place or "the server"
+        location = finding.queue_label or "the server"
         logger.debug(
             "%s on %s: reported by doctor as %s", finding.id, location, finding.severity.value
         )
     for finding in result.accepted:
-        location = finding.place or "the server"
+        location = finding.queue_label or "the server"
         logger.debug("%s on %s: not reported, because an ignore rule matches", finding.id, location)
     for check in (*result.unseen, *result.accepted_unseen):
         logger.debug("could not be checked: %s", ", ".join(get_ignore_ids(check)))

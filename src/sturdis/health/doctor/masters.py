@@ -136,19 +136,21 @@ def merge_diagnoses(
         states=_merge_queue_states(state for node in nodes for state in node.states),
         concerns=[concern for node in nodes for concern in node.concerns],
         timeline=[
-            moment if moment.place else structs.replace(moment, event=f"{name}: {moment.event}")
+            moment
+            if moment.queue_label
+            else structs.replace(moment, event=f"{name}: {moment.event}")
             for name, node in named_nodes
             for moment in node.timeline
         ],
         examined_at=max(filter(None, (node.examined_at for node in nodes)), default=None),
-        doubtful=[place for node in nodes for place in node.doubtful],
+        doubtful=[queue_label for node in nodes for queue_label in node.doubtful],
         last_completion=min(filter(None, (node.last_completion for node in nodes)), default=None),
     )
 
 
 def _label_note(note: Note, master: str) -> Note:
     """Start a server note with its master. A queue is on one master only, so it needs no label."""
-    if note.place:
+    if note.queue_label:
         return note
     explanation = note.explanation.revise(summary=f"{master}: {note.explanation.summary}")
     return structs.replace(note, explanation=explanation)

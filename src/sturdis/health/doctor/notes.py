@@ -28,11 +28,11 @@ class Note(Struct, frozen=True):
         is_routine: bool = False,
         **parts: Unpack[ExplanationParts],
     ) -> "Note":
-        """Create a note. The `subject` is the queue, named as in `Diagnosis.place`."""
+        """Create a note. The `subject` is the queue, named as in `Diagnosis.queue_label`."""
         return cls(kind, Explanation().revise(**parts), is_urgent, is_routine)
 
     @property
-    def place(self) -> str:
+    def queue_label(self) -> str:
         """The queue's display name, or an empty string for the server."""
         return self.explanation.subject
 
@@ -45,4 +45,4 @@ class Note(Struct, frozen=True):
 
     def __str__(self) -> str:
         """Return the note as it appears in `Diagnoses.notes`."""
-        return f"{self.place}: {self.text}" if self.place else self.text
+        return f"{self.queue_label}: {self.text}" if self.queue_label else self.text

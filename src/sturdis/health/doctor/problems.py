@@ -75,7 +75,7 @@ class _CauseResolver:
     def __init__(self, findings: Sequence[Diagnosis]) -> None:
         self._by_queue: dict[str, list[Diagnosis]] = {}
         for finding in findings:
-            self._by_queue.setdefault(finding.place, []).append(finding)
+            self._by_queue.setdefault(finding.queue_label, []).append(finding)
 
     def find_root_cause(self, finding: Diagnosis) -> Diagnosis:
         """Return a finding's root cause, or the finding itself if the causes form a cycle."""
@@ -87,7 +87,7 @@ class _CauseResolver:
         return chain[-1]
 
     def _iter_causes(self, finding: Diagnosis) -> Iterator[Diagnosis]:
-        for queue_name in dict.fromkeys(("", finding.cause_place or finding.place)):
+        for queue_name in dict.fromkeys(("", finding.cause_place or finding.queue_label)):
             for other in self._by_queue.get(queue_name, ()):
                 is_same_node = other.node in ("", finding.node)
                 if other is not finding and is_same_node and _is_cause_of(other, finding):

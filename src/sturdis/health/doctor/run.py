@@ -126,8 +126,12 @@ def _add_queue_activity(
     )
     if isinstance(activity, Unavailable):
         return result
-    affected_queues = {diagnosis.place for diagnosis in result.found if diagnosis.is_active_problem}
-    failing = {diagnosis.place for diagnosis in result.found if diagnosis.id == "jobs.failing"}
+    affected_queues = {
+        diagnosis.queue_label for diagnosis in result.found if diagnosis.is_active_problem
+    }
+    failing = {
+        diagnosis.queue_label for diagnosis in result.found if diagnosis.id == "jobs.failing"
+    }
     return replace(
         result.with_findings(facts=vitals.iter_unusual_facts(activity, affected_queues, failing)),
         queues=[samples.queue for samples in activity.visible_queues],

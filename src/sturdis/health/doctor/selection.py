@@ -26,9 +26,9 @@ def filter_by_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
     states = [state for state in result.states if str(state.queue) not in excluded]
 
     def filter_findings(findings: Sequence[Diagnosis]) -> list[Diagnosis]:
-        return [finding for finding in findings if finding.place not in excluded]
+        return [finding for finding in findings if finding.queue_label not in excluded]
 
-    notes = [str(note) for note in result.structured_notes if note.place not in excluded]
+    notes = [str(note) for note in result.structured_notes if note.queue_label not in excluded]
     has_search_failed = not queues and result.coverage is not None and result.coverage.failures
     if not has_search_failed:
         notes += (f"no queue named {make_printable(name)} was found" for name in missing)
@@ -42,8 +42,8 @@ def filter_by_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
         facts=[
             (queue_name, fact) for queue_name, fact in result.facts if queue_name not in excluded
         ],
-        concerns=[concern for concern in result.concerns if concern.place not in excluded],
-        timeline=[moment for moment in result.timeline if moment.place not in excluded],
+        concerns=[concern for concern in result.concerns if concern.queue_label not in excluded],
+        timeline=[moment for moment in result.timeline if moment.queue_label not in excluded],
         doubtful=[queue_name for queue_name in result.doubtful if queue_name not in excluded],
         last_completion=min(
             filter(None, (state.last_completion for state in states)), default=None

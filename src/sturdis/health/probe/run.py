@@ -135,7 +135,7 @@ def _poll_queues(
 ) -> dict[Queue, QueueProbeResult]:
     """Sample the queues until each has a verdict, or its master has failed."""
     initial_rejections = {
-        name: _count_rejected_writes(conn) for name, conn in masters.links.items()
+        name: _count_rejected_writes(conn) for name, conn in masters.conns.items()
     }
     started_at = time.monotonic()
     pause = threading.Event()

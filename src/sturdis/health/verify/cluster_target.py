@@ -294,9 +294,9 @@ class ClusterTarget(PodConnection):
                 "with several servers, a restart only causes a failover, and the restarted "
                 "server copies its data from the new master"
             )
-        how = "delete the pod. Its StatefulSet then creates a new pod"
+        method = "delete the pod. Its StatefulSet then creates a new pod"
         confirm_command = self._cluster.commands.sturdis("verify", "--restart", "--yes")
-        return RestartPlan(str(self), how, compute_restart_timeout(self._spec), confirm_command)
+        return RestartPlan(str(self), method, compute_restart_timeout(self._spec), confirm_command)
 
     def restart(self) -> RestartTestResult | RefusedAttempt | Unavailable:
         """Restart the server and check whether a marker key survived.

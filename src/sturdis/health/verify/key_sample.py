@@ -42,27 +42,27 @@ class KeySearchResult(NamedTuple):
 
 
 def read_keys(
-    link: RedisConnection, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
+    conn: RedisConnection, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
 ) -> KeySearchResult:
     """Find queues and sample keys, searching for at most `seconds` and building on `known`.
 
     In a Redis Cluster, only the connected node is searched.
     """
-    sample = providers.sample_size(link.address, SAMPLE_SIZE)
+    sample = providers.sample_size(conn.address, SAMPLE_SIZE)
     search = client.call_or_unavailable(
         lambda: search_queues(
-            link,
+            conn,
             sample=sample,
             seconds=seconds,
             look_seconds=READ_TIMEOUT_SECONDS,
             one_node=True,
             known=known,
-            least_step=0 if known else budget.clamp_page_size(link, KEYS_PER_SCAN),
+            least_step=0 if known else budget.clamp_page_size(conn, KEYS_PER_SCAN),
         )
     )
     if isinstance(search, Unavailable):
         return KeySearchResult(search, search, failed_search_coverage(search))
-    cache = known.get_node_cache(link) if known else None
+    cache = known.get_node_cache(conn) if known else None
     if search.is_glance and cache and cache.key_sample is not None:
         estimated = [
             replace(queue, events_bytes=round(queue.events * cache.event_bytes.get(queue.queue, 0)))
@@ -71,27 +71,27 @@ def read_keys(
         return KeySearchResult(cache.key_sample, estimated, search.coverage)
     keys = KeySearchResult(
         client.call_or_unavailable(
-            lambda: _sum_samples([_measure_sample(link, database) for database in search.databases])
+            lambda: _sum_samples([_measure_sample(conn, database) for database in search.databases])
         ),
         client.call_or_unavailable(
             lambda: [
-                queue for database in search.databases for queue in _measure_queues(link, database)
+                queue for database in search.databases for queue in _measure_queues(conn, database)
             ]
         ),
         search.coverage,
     )
     if cache and not isinstance(keys.queues, Unavailable):
-        cache.key_sample = _add_dataset_size(link, keys.sample)
+        cache.key_sample = _add_dataset_size(conn, keys.sample)
         streams = (queue for queue in keys.queues if queue.events)
         cache.event_bytes = {queue.queue: queue.events_bytes / queue.events for queue in streams}
     return keys
 
 
 def _add_dataset_size(
-    link: RedisConnection, sample: KeySample | Unavailable
+    conn: RedisConnection, sample: KeySample | Unavailable
 ) -> KeySample | Unavailable:
     """Record the dataset size, so that later growth is not mistaken for unsampled keys."""
-    memory = client.info(link, "memory")
+    memory = client.info(conn, "memory")
     if isinstance(sample, Unavailable) or isinstance(memory, Unavailable):
         return sample
     return replace(
@@ -99,17 +99,17 @@ def _add_dataset_size(
     )
 
 
-def _measure_queues(link: RedisConnection, database: FoundQueues) -> Sequence[QueueSnapshot]:
-    with keyspace.using_database(link, database.db):
-        return queues.measure_events(link, database.queues)
+def _measure_queues(conn: RedisConnection, database: FoundQueues) -> Sequence[QueueSnapshot]:
+    with keyspace.using_database(conn, database.db):
+        return queues.measure_events(conn, database.queues)
 
 
-def _measure_sample(link: RedisConnection, database: FoundQueues) -> KeySample:
+def _measure_sample(conn: RedisConnection, database: FoundQueues) -> KeySample:
     """Measure a database's sampled keys. Non-queue keys without a TTL count as stray."""
     non_queue_keys = database.get_non_queue_keys()
-    with keyspace.using_database(link, database.db):
-        expiries = execute_pipeline(link, [("PTTL", key) for key in non_queue_keys])
-        sizes = dict(zip(database.sample, queues.measure_keys(link, database.sample), strict=True))
+    with keyspace.using_database(conn, database.db):
+        expiries = execute_pipeline(conn, [("PTTL", key) for key in non_queue_keys])
+        sizes = dict(zip(database.sample, queues.measure_keys(conn, database.sample), strict=True))
     stray_keys = [
         key
         for key, expiry in zip(non_queue_keys, expiries, strict=True)

@@ -172,9 +172,9 @@ class RedisTarget:
         """Return the restart plan, or the reason the server cannot be restarted."""
         if not self._guarded:
             return NotVisible("Sturdis does not run this server, so it could not start it again")
-        how = "stop the server with SHUTDOWN. Sturdis then starts it again"
+        method = "stop the server with SHUTDOWN. Sturdis then starts it again"
         confirm_command = self._commands.sturdis("verify", "--restart", "--yes")
-        return RestartPlan(str(self._address), how, self._start_seconds, confirm_command)
+        return RestartPlan(str(self._address), method, self._start_seconds, confirm_command)
 
     def restart(self) -> RestartTestResult | RefusedAttempt | Unavailable:
         """Restart the server and check whether a marker key survived.

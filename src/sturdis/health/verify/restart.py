@@ -30,7 +30,7 @@ class RestartPlan(Struct, frozen=True):
     """The steps of a restart test, shown for confirmation."""
 
     target: str
-    how: str
+    method: str
     """Description of how the server will be stopped and restarted."""
     seconds: float
     """How long to wait for the server to come back."""
@@ -42,7 +42,7 @@ class RestartPlan(Struct, frozen=True):
             f"Restart test for {self.target}:\n"
             "  1. Rewrite the append-only file, in case it is damaged.\n"
             "  2. Write a test key (sturdis:verify:*).\n"
-            f"  3. {capitalize(self.how)}.\n"
+            f"  3. {capitalize(self.method)}.\n"
             "     Clients will wait or get errors in the meantime.\n"
             f"  4. Wait up to {self.seconds:.0f}s for the server, then read and delete the test "
             "key."

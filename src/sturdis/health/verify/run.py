@@ -58,7 +58,7 @@ def verify(
     metrics_url: str | None = None,
     read_only: bool = False,
     write: bool = False,
-    agree: Callable[[RestartPlan], None] | None = None,
+    confirm: Callable[[RestartPlan], None] | None = None,
     announce: Callable[[str], None] = lambda _server: None,
     ignore: Sequence[str] = (),
     dry_run: bool = False,
@@ -72,11 +72,11 @@ def verify(
         metrics_url: The metrics endpoint. Defaults to the local server's or the pod's.
         read_only: Skip the checks that write, and report them as not applicable.
         write: Run the write tests on any server, not only the local server or a deployment.
-        agree: If given, also restart the server, provided that it is supervised. Called with
+        confirm: If given, also restart the server, provided that it is supervised. Called with
             the plan first; if it raises, nothing is restarted.
-        announce: With `write` or `agree`, called first with the target and its origin.
+        announce: With `write` or `confirm`, called first with the target and its origin.
         ignore: Findings to ignore, as `ID[:QUEUE]`, in addition to the config file's rules.
-        dry_run: Like `read_only`, but still call `agree` with the plan. Nothing is restarted.
+        dry_run: Like `read_only`, but still call `confirm` with the plan. Nothing is restarted.
 
     Raises:
         UsageError: An address, rule or TLS file is invalid.
@@ -86,10 +86,10 @@ def verify(
             to read it.
     """
     url = None if metrics_url is None else addresses.parse_metrics_url(metrics_url)
-    makes_changes = write or agree is not None
+    makes_changes = write or confirm is not None
     rules = ignoring.parse(ignore)
     skips_writes = read_only or dry_run
-    check_target = partial(_check, confirm=agree, read_only=read_only, dry_run=dry_run)
+    check_target = partial(_check, confirm=confirm, read_only=read_only, dry_run=dry_run)
     if isinstance(target, ClusterRequest):
         with _open_pod(target, spec, url, read_only=skips_writes) as (expected, pod, notice):
             origin = "the current context" if target.context is None else "--context"
@@ -113,12 +113,14 @@ def verify(
         check_target,
         read_only=skips_writes,
         write=write,
-        restarts=agree is not None,
+        restarts=confirm is not None,
     )
     try:
         report = _connect_and_check(resolved_target, check, announce if makes_changes else None)
     except NearlyFullError as error:
-        report = nearly_full.check_info(resolved_target, error, restart_requested=agree is not None)
+        report = nearly_full.check_info(
+            resolved_target, error, restart_requested=confirm is not None
+        )
     return replace(report.apply_ignore_rules(rules), origin=resolved_target.origin)
 
 

@@ -246,7 +246,7 @@ def get_finding_key(finding: Diagnosis) -> str:
     """
     # Backup findings share one ID, and an unrestored loss must not mask a stopped backup.
     variant = finding.what if finding.id == "archive" else finding.kind
-    return "\n".join((finding.id, finding.place or finding.node, variant))
+    return "\n".join((finding.id, finding.queue_label or finding.node, variant))
 
 
 def format_loss_title(losses: Sequence[BackedUpLoss]) -> str:
@@ -274,7 +274,7 @@ def _is_queue_loss(finding: Diagnosis) -> bool:
 def format_short_location(finding: Diagnosis) -> str:
     """Return a finding's short queue name or node, or an empty string if it has neither."""
     if finding.prefix is None:
-        return finding.place or finding.node
+        return finding.queue_label or finding.node
     return Queue(finding.prefix, finding.queue, finding.db).short_name
 
 

@@ -68,7 +68,7 @@ class CheckRound(Struct, frozen=True, dict=True):
 
     @cached_property
     def queues(self) -> Mapping[str, QueueSamples]:
-        """The queues that were read, keyed like `Diagnosis.place`."""
+        """The queues that were read, keyed like `Diagnosis.queue_label`."""
         return {queue.name: queue for master in self.masters for queue in master.visible_queues}
 
     @cached_property
@@ -153,7 +153,7 @@ class CheckRound(Struct, frozen=True, dict=True):
             spots.add("writes are refused")
         if (finding.kind or finding.id in FULL_KEY_SCAN_IDS) and not self.has_all_keys:
             spots.add(KEYS_SAMPLED_REASON)
-        if queue := self.queues.get(finding.place):
+        if queue := self.queues.get(finding.queue_label):
             if queue.after.is_paused:
                 spots.add("the queue is paused")
             if queue.history is None and any(queue.after.counts.values()):

@@ -212,16 +212,16 @@ class Watcher(AbstractContextManager["Watcher"]):
             self._close()
 
     def run(
-        self, stop: threading.Event, done: Callable[[WatchView], None] = lambda _view: None
+        self, stop: threading.Event, on_check: Callable[[WatchView], None] = lambda _view: None
     ) -> None:
-        """Run checks until `stop` is set, calling `done` after each.
+        """Run checks until `stop` is set, calling `on_check` after each.
 
         Raises the same errors as a single check.
         """
         self._stop = stop
         while not stop.is_set():
             end = time.monotonic() + self._interval
-            done(self.run_check())
+            on_check(self.run_check())
             if self._state.awaiting_restore:
                 end = min(end, time.monotonic() + auto_restores.RECHECK_SECONDS)
             # Each HTTPS request leaves its TLS context in a reference cycle, and the CLI runs the
@@ -277,7 +277,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             memory=memory,
             archive=self._get_archive_view(round_, has_news=bool(notices)),
             commands=commands,
-            told=queued,
+            notices=queued,
             is_delivered=is_delivered,
             coverage=round_.diagnoses.coverage,
             gauges=extract_gauges(round_),
@@ -619,5 +619,5 @@ def send_test(settings: WatchSettings, target: str, summary: str = TEST_SUMMARY)
 
 def _log_not_sent(finding: Diagnosis, reason: str) -> None:
     logger.debug(
-        "%s on %s: not sent, because %s", finding.id, finding.place or "the server", reason
+        "%s on %s: not sent, because %s", finding.id, finding.queue_label or "the server", reason
     )

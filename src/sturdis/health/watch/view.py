@@ -39,7 +39,7 @@ class WatchView(Struct, frozen=True):
     archive: ArchiveView | None = None
     commands: int = 0
     """Number of Redis commands sent during the check."""
-    told: Sequence[Notice] = ()
+    notices: Sequence[Notice] = ()
     """Notices queued for delivery by this check."""
     is_delivered: bool = True
     coverage: SearchCoverage | None = None

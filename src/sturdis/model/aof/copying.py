@@ -25,7 +25,7 @@ class CopyProgress(Struct, frozen=True):
     """Progress of a copy, a repair or a restore."""
 
     doing: str
-    done: int
+    completed: int
     total: int
     """The total amount of work, or 0 if unknown."""
     unit: str = ""

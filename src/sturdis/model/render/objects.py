@@ -274,16 +274,18 @@ def build_cluster_deployment(spec: Spec, number: int = 0) -> ClusterDeployment:
     )
 
 
-def has_startup_aof_check(place: ClusterDeployment, pod: Manifest, config: "LiveObject") -> bool:
+def has_startup_aof_check(
+    deployment: ClusterDeployment, pod: Manifest, config: "LiveObject"
+) -> bool:
     """Return whether a pod runs the spec's start script, which checks the AOF before each start.
 
     Args:
-        place: The deployment.
+        deployment: The deployment.
         pod: The server pod.
         config: The ConfigMap mounted in the pod.
     """
     desired_data = next(
-        (item["data"] for item in place.wanted if get_ref(item) == place.config), None
+        (item["data"] for item in deployment.wanted if get_ref(item) == deployment.config), None
     )
     if desired_data is None:  # the plain profile
         return False
@@ -292,7 +294,7 @@ def has_startup_aof_check(place: ClusterDeployment, pod: Manifest, config: "Live
         live_data.get(workload.START_SCRIPT_FILENAME)
         == desired_data[workload.START_SCRIPT_FILENAME]
     )
-    return bool(has_same_script and runs_rendered_command(place.wanted, pod))
+    return bool(has_same_script and runs_rendered_command(deployment.wanted, pod))
 
 
 def runs_rendered_command(rendered: Iterable[Manifest], pod: Manifest) -> bool:

@@ -87,22 +87,22 @@ class Directive(Struct, frozen=True):
 FILE_HEADER = "# Written by sturdis from the spec; edit the spec, not this file.\n"
 
 
-def render_redis_conf(spec: specs.Spec, place: ServerSetup) -> str:
-    return "\n".join((FILE_HEADER, *map(str, iter_directives(spec, place))))
+def render_redis_conf(spec: specs.Spec, setup: ServerSetup) -> str:
+    return "\n".join((FILE_HEADER, *map(str, iter_directives(spec, setup))))
 
 
-def iter_directives(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
+def iter_directives(spec: specs.Spec, setup: ServerSetup) -> Iterator[Directive]:
     """Yield the directives in the order they appear in the file."""
-    yield from _iter_network_directives(place)
-    yield from _iter_aof_directives(spec, place)
+    yield from _iter_network_directives(setup)
+    yield from _iter_aof_directives(spec, setup)
     yield from _iter_aof_format_directives()
     yield from _iter_save_shutdown_directives()
     yield from _iter_memory_directives(spec)
     yield from iter_extra_directives(spec)  # the directives below override them
-    if place.archived:
-        yield from _iter_backup_directives(spec, is_replicated=place.replication is not None)
-    if place.replication is not None:
-        yield from _iter_replication_directives(place.replication, place.password)
+    if setup.archived:
+        yield from _iter_backup_directives(spec, is_replicated=setup.replication is not None)
+    if setup.replication is not None:
+        yield from _iter_replication_directives(setup.replication, setup.password)
 
 
 def iter_extra_directives(spec: specs.Spec) -> Iterator[Directive]:

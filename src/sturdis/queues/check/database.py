@@ -96,7 +96,7 @@ class DatabaseCheck:
 
     def __init__(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         db: int | None,
         index: CheckIndex,
         snapshots: Sequence[QueueSnapshot],
@@ -105,13 +105,13 @@ class DatabaseCheck:
         names: Sequence[Queue],
         measure: bool,
     ) -> None:
-        self.link = link
+        self.conn = conn
         self.db = db
         self.index = index
         self.measure = measure
         self.is_whole = not names
         busiest = sorted(snapshots, key=lambda snapshot: -count_unfinished(snapshot.counts))
-        self.queues = {snapshot.queue: CheckedQueue(link, index, snapshot) for snapshot in busiest}
+        self.queues = {snapshot.queue: CheckedQueue(conn, index, snapshot) for snapshot in busiest}
         bases = {name.base for name in names}
         self.chosen = {
             queue: checked_queue
@@ -119,7 +119,7 @@ class DatabaseCheck:
             if not names or queue.base in bases
         }
         self.census = KeyClassifier(
-            link=link,
+            conn=conn,
             db=db,
             queues=self.queues,
             chosen=self.chosen,
@@ -147,23 +147,23 @@ class DatabaseCheck:
                     (outer, queue.key(b"").removeprefix(outer.queue.key(b"")))
                 )
 
-    def run(self, budget: CheckBudget, tell: ProgressCallback) -> None:
+    def run(self, budget: CheckBudget, on_progress: ProgressCallback) -> None:
         """Walk the states, scan the keys, and inspect each suspect twice.
 
         Raises:
             RefusedError: The user lacks permission to read a queue.
         """
-        deadline = get_work_time(self.link) + budget.seconds / 4
+        deadline = get_work_time(self.conn) + budget.seconds / 4
         paging_deadline = 0 if budget.first_pages else deadline
         for checked_queue in self.chosen.values():
             checked_queue.samples_children = budget.samples_references
-        self._walk(deadline, paging_deadline, tell)
+        self._walk(deadline, paging_deadline, on_progress)
         self._flag_shared_ids(paging_deadline)
-        self._scan(budget, tell)
+        self._scan(budget, on_progress)
         for round_ in range(LAST_ROUND + 1):
             if round_:
                 clock.sleep(budget.settle_seconds)
-            if not self._inspect(round_, budget, tell):
+            if not self._inspect(round_, budget, on_progress):
                 break
 
     def iter_nonempty_queues(self) -> Iterator[Queue]:
@@ -188,7 +188,7 @@ class DatabaseCheck:
         def walk_queue(entry: tuple[int, CheckedQueue, object]) -> None:
             number, checked_queue, has_schedulers = entry
             queue = checked_queue.queue
-            if number >= MIN_QUEUES_READ and get_work_time(self.link) > deadline:
+            if number >= MIN_QUEUES_READ and get_work_time(self.conn) > deadline:
                 checked_queue.is_skipped = True
                 checked_queue.is_covered = False
                 return
@@ -204,7 +204,7 @@ class DatabaseCheck:
                 self.index.add_suspects(queue, SuspectKind.OWN_KEY, [(b"paused", 0)])
 
         key_count, *exists = execute_pipeline(
-            self.link, [("DBSIZE",), *(("EXISTS", queue.key("repeat")) for queue in self.chosen)]
+            self.conn, [("DBSIZE",), *(("EXISTS", queue.key("repeat")) for queue in self.chosen)]
         )
         self.total = as_int(key_count)
         used_queues: list[tuple[int, CheckedQueue, object]] = []
@@ -213,7 +213,7 @@ class DatabaseCheck:
                 used_queues.append((len(used_queues), checked_queue, has_schedulers))
             else:
                 checked_queue.is_walked = True
-        map_interleaved(self.link, walk_queue, used_queues)
+        map_interleaved(self.conn, walk_queue, used_queues)
 
     def _flag_shared_ids(self, deadline: float) -> None:
         """Flag IDs whose hashes may belong to another queue that uses `keyPrefix`."""
@@ -228,12 +228,12 @@ class DatabaseCheck:
                     self.index.add_suspects(queue, SuspectKind.JOB, [(job, 0) for job in ids])
 
     def _scan(self, budget: CheckBudget, progress: ProgressCallback) -> None:
-        started_at = get_work_time(self.link)
+        started_at = get_work_time(self.conn)
         is_complete = False
 
         def is_out_of_time() -> bool:
             inspection_cost = SUSPECT_COST * self.census.suspects / max(1, self.scanned)
-            seconds = (get_work_time(self.link) - started_at) * (1 + inspection_cost)
+            seconds = (get_work_time(self.conn) - started_at) * (1 + inspection_cost)
             return seconds > budget.seconds / 2
 
         def iter_pages() -> Iterator[Sequence[bytes]]:
@@ -241,7 +241,7 @@ class DatabaseCheck:
             key_count = 0
             count_option = int(min(PAGES_PER_SCAN * SCAN_PAGE_SIZE, max(1, budget.keys)))
             match = ("MATCH", budget.key_pattern) if budget.key_pattern else ()
-            for keys in scan_batches(self.link, *match, at_once=count_option):
+            for keys in scan_batches(self.conn, *match, at_once=count_option):
                 if (key_count or match) and (key_count >= budget.keys or is_out_of_time()):
                     return
                 key_count += len(keys)
@@ -254,7 +254,7 @@ class DatabaseCheck:
             self.scanned += len(keys)
             progress(f"checking keys: {self.scanned:,} of {max(self.total, self.scanned):,}")
 
-        map_interleaved(self.link, classify_page, iter_pages(), SCAN_PAGES_IN_PROGRESS)
+        map_interleaved(self.conn, classify_page, iter_pages(), SCAN_PAGES_IN_PROGRESS)
         self.total = self.scanned if is_complete else max(self.total, self.scanned + 1)
 
     def _inspect(self, round_: int, budget: CheckBudget, progress: ProgressCallback) -> int:
@@ -263,11 +263,11 @@ class DatabaseCheck:
         Round 0 inspects all suspects. Later rounds recheck the previous round's findings.
         """
         previous_round = round_ - 1 if round_ else None
-        deadline = 0 if budget.first_pages else get_work_time(self.link) + budget.seconds / 8
+        deadline = 0 if budget.first_pages else get_work_time(self.conn) + budget.seconds / 8
         is_sample = budget.samples_references and budget.seconds < math.inf
         finding_count = 0
         inspected = 0
-        end = get_work_time(self.link) + budget.seconds / 2
+        end = get_work_time(self.conn) + budget.seconds / 2
 
         def inspect_batch(
             checked_queue: CheckedQueue, topic: SuspectKind, names: Sequence[bytes]
@@ -285,7 +285,7 @@ class DatabaseCheck:
         def inspect_queue(entry: tuple[int, CheckedQueue]) -> None:
             number, checked_queue = entry
             for topic in self.index.get_suspect_kinds(checked_queue.queue, previous_round):
-                if not round_ and number >= MIN_QUEUES_READ and get_work_time(self.link) > end:
+                if not round_ and number >= MIN_QUEUES_READ and get_work_time(self.conn) > end:
                     checked_queue.is_covered = False
                     checked_queue.is_skipped = True
                     break
@@ -299,11 +299,11 @@ class DatabaseCheck:
                     checked_queue.queue, topic, previous_round
                 )
                 inspect = partial(inspect_batch, checked_queue, topic)
-                map_interleaved(self.link, inspect, batches, BATCHES_IN_PROGRESS)
+                map_interleaved(self.conn, inspect, batches, BATCHES_IN_PROGRESS)
 
         entries = [*enumerate(self.chosen.values())]
         map_interleaved(
-            self.link, inspect_queue, (entry for entry in entries if not entry[1].neighbours)
+            self.conn, inspect_queue, (entry for entry in entries if not entry[1].neighbours)
         )
         # These queues rebuild the indexes of other queues, which no task may be using meanwhile.
         for entry in entries:

@@ -56,7 +56,7 @@ def find_confirmed_job_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[b
     )
     runs = {job: owner for job in ids if (owner := layout.extract_scheduler_id(job))}
     commands = [("ZSCORE", checked.queue.key("repeat"), owner) for owner in runs.values()]
-    for job, due in zip(runs, execute_pipeline(checked.link, commands), strict=True):
+    for job, due in zip(runs, execute_pipeline(checked.conn, commands), strict=True):
         if isinstance(due, bytes):
             confirmed_ids.add(job)
     return confirmed_ids
@@ -68,12 +68,12 @@ def _read_events(checked: CheckedQueue) -> int:
     Jobs with custom IDs also increment the counter, so a higher number only counts as a job ID if
     it appears in an event.
     """
-    wait_until(checked.link, lambda: not checked.is_reading_events)
+    wait_until(checked.conn, lambda: not checked.is_reading_events)
     if checked.counter_before_events is None:
         checked.is_reading_events = True
         adds = checked.counter_before_events = 0
         latest = events.read_range(
-            checked.link, checked.queue, verb="XREVRANGE", first="+", last="-"
+            checked.conn, checked.queue, verb="XREVRANGE", first="+", last="-"
         )
         with suppress(RefusedError):  # without the events, the counter cannot confirm any ID
             for event in islice(latest, MAX_EVENTS):
@@ -82,7 +82,7 @@ def _read_events(checked: CheckedQueue) -> int:
                 if name := event.fields.get(b"deduplicationId") or event.fields.get(b"debounceId"):
                     names.append(b"de:" + name)
                 checked.index.add_event_job_ids(checked.queue, names)
-            (counter,) = execute_pipeline(checked.link, [("GET", checked.queue.key("id"))])
+            (counter,) = execute_pipeline(checked.conn, [("GET", checked.queue.key("id"))])
             checked.counter_before_events = as_int(counter) - adds
         checked.is_reading_events = False
     return checked.counter_before_events
@@ -91,7 +91,7 @@ def _read_events(checked: CheckedQueue) -> int:
 def _confirm_ids_by_options(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the job IDs that match the job's options. This excludes copied hashes."""
     replies = execute_pipeline(
-        checked.link, [("HGET", checked.queue.key(job), "opts") for job in ids]
+        checked.conn, [("HGET", checked.queue.key(job), "opts") for job in ids]
     )
     for job, options in zip(ids, replies, strict=True):
         if isinstance(options, bytes) and invariants.id_matches_options(job, options):
@@ -101,7 +101,7 @@ def _confirm_ids_by_options(checked: CheckedQueue, ids: Sequence[bytes]) -> Iter
 def _confirm_ids_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the IDs of partial hashes whose `failedReason` is a worker error for that ID."""
     replies = execute_pipeline(
-        checked.link, [("HGET", checked.queue.key(job), "failedReason") for job in ids]
+        checked.conn, [("HGET", checked.queue.key(job), "failedReason") for job in ids]
     )
     for job, reason in zip(ids, replies, strict=True):
         if isinstance(reason, bytes) and invariants.is_missing_job_error(job, reason):
@@ -110,13 +110,13 @@ def _confirm_ids_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterat
 
 def _iter_ids_with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the IDs that have a non-BullMQ key, identified by a TTL or unexpected members."""
-    link = checked.link
+    conn = checked.conn
     key = checked.queue.key
     parts = {b":" + name.encode(): kind for name, kind in layout.PART_TYPES.items()}
     batches = ([("PTTL", key(job + suffix)) for suffix in (b"", *parts)] for job in ids)
     flow_keys: list[tuple[bytes, Command]] = []
     flow_hashes: list[tuple[bytes, bytes]] = []
-    for job, (hash_ttl, *part_ttls) in zip(ids, execute_batches(link, batches), strict=True):
+    for job, (hash_ttl, *part_ttls) in zip(ids, execute_batches(conn, batches), strict=True):
         if any(isinstance(ttl, int) and ttl >= 0 for ttl in (hash_ttl, *part_ttls)):
             yield job
             continue
@@ -126,8 +126,8 @@ def _iter_ids_with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> 
             elif ttl == -1 and kind in _SAMPLE_MEMBER_COMMANDS:
                 command_name, *rest = _SAMPLE_MEMBER_COMMANDS[kind]
                 flow_keys.append((job, (command_name, key(job + suffix), *rest)))
-    replies = execute_pipeline(link, [command for _job, command in flow_keys])
-    fields = fallbacks.sample_fields(link, [hash_key for _job, hash_key in flow_hashes], 1)
+    replies = execute_pipeline(conn, [command for _job, command in flow_keys])
+    fields = fallbacks.sample_fields(conn, [hash_key for _job, hash_key in flow_hashes], 1)
     jobs = [job for job, _key in (*flow_keys, *flow_hashes)]
     for job, members in zip(jobs, (*map(as_byte_strings, replies), *fields), strict=True):
         if not all(map(layout.may_be_job_key, members)):

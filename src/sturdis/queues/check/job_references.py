@@ -36,20 +36,20 @@ def inspect_parents(
     """Yield one finding for each stuck parent and kind."""
     first_child: dict[tuple[bytes, ProblemKind], bytes] = {}
     for dead_end in flows.find_stuck_parents(
-        checked.link, checked.queue, ids, first_page_only=is_sample
+        checked.conn, checked.queue, ids, first_page_only=is_sample
     ):
         first_child[dead_end.parent, dead_end.kind] = min(
             dead_end.child, first_child.get((dead_end.parent, dead_end.kind), dead_end.child)
         )
     key = checked.queue.key
     timestamps = execute_pipeline(
-        checked.link, [("HGET", key(job), "timestamp") for job, _kind in first_child]
+        checked.conn, [("HGET", key(job), "timestamp") for job, _kind in first_child]
     )
     errors = [
         ("HGET", child or key(job), "failedReason") for (job, _), child in first_child.items()
     ]
     # The parent is stuck even if the reason cannot be read.
-    reasons = budget.call_all(checked.link, errors)
+    reasons = budget.call_all(checked.conn, errors)
     for ((job, kind), child), timestamp, reason in zip(
         first_child.items(), timestamps, reasons, strict=True
     ):
@@ -70,10 +70,10 @@ def inspect_parents(
 
 def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[QueueFinding]:
     """Yield findings for stale deduplication keys that no job will ever delete."""
-    link = checked.link
+    conn = checked.conn
     key = checked.queue.key
     replies = zip(
-        names, execute_pipeline(link, [("GET", key(b"de:" + name)) for name in names]), strict=True
+        names, execute_pipeline(conn, [("GET", key(b"de:" + name)) for name in names]), strict=True
     )
     owners = {name: job for name, job in replies if isinstance(job, bytes)}
     batches = (
@@ -86,7 +86,7 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
         for name, job in owners.items()
     )
     for (name, job), (reply, deid, current_owner, ttl) in zip(
-        owners.items(), execute_batches(link, batches), strict=True
+        owners.items(), execute_batches(conn, batches), strict=True
     ):
         fields = parse_job_fields(reply)
         stored_name = deid if isinstance(deid, bytes) else None
@@ -94,7 +94,7 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
             name, fields, stored_name
         ):
             replaces_stale_keys = bullmq_versions.has_deduplication_fix(checked.snapshot.release)
-            if replaces_stale_keys and execute_pipeline(link, [("EXISTS", key(job))])[0] == 0:
+            if replaces_stale_keys and execute_pipeline(conn, [("EXISTS", key(job))])[0] == 0:
                 continue  # the next add replaces the key
             job_status = "has finished" if fields.finishedOn else "is gone"
             evidence = f"its job {make_printable(as_text(job))} {job_status}"
@@ -123,9 +123,9 @@ def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: Jo
 
 def inspect_queue_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[QueueFinding]:
     """Yield findings for keys of the wrong type and for jobs stranded in the `paused` list."""
-    link = checked.link
+    conn = checked.conn
     key = checked.queue.key
-    types = execute_pipeline(link, [("TYPE", key(suffix)) for suffix in suffixes])
+    types = execute_pipeline(conn, [("TYPE", key(suffix)) for suffix in suffixes])
     for suffix, actual in zip(suffixes, map(as_text, types), strict=True):
         if actual not in ("none", expected := layout.QUEUE_KEYS[suffix].type):
             yield QueueFinding(
@@ -136,9 +136,9 @@ def inspect_queue_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iter
             if checked.snapshot.is_bull:  # it ignores the field, which may be outdated
                 flags[0] = flags[1]
             reads = [*flags, ("LLEN", key(suffix)), ("LINDEX", key(suffix), -1), *flags]
-            *before, length, last, by_bullmq, by_bull = execute_pipeline(link, reads)
+            *before, length, last, by_bullmq, by_bull = execute_pipeline(conn, reads)
             ends_in_marker = isinstance(last, bytes) and not strip_markers(
-                link, checked.queue, [last]
+                conn, checked.queue, [last]
             )
             jobs = as_int(length) - ends_in_marker
             if jobs and not any((*before, by_bullmq, by_bull)):
@@ -160,7 +160,7 @@ def inspect_schedulers(
         else:
             jobless.append((scheduler, job))
     matched_ids = {job.id for _scheduler, job in running}
-    (active,) = execute_pipeline(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])
+    (active,) = execute_pipeline(checked.conn, [("LRANGE", checked.queue.key("active"), 0, 999)])
     is_adding = any(job.startswith(layout.SCHEDULED_JOB_PREFIX) for job in as_byte_strings(active))
     unmatched = {
         due_ms: _group_unmatched_jobs(checked, due_ms, matched_ids)
@@ -197,9 +197,9 @@ def _read_schedulers(
     checked: CheckedQueue, *, is_sample: bool
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     visited: set[bytes] = set()
-    runs = schedulers.SchedulerRunHistory(checked.link, checked.queue, MAX_EVENT_PAGES)
-    finder = NextJobFinder(checked.link, checked.queue)
-    for page in scan_members(checked.link, checked.queue.key(b"repeat")):
+    runs = schedulers.SchedulerRunHistory(checked.conn, checked.queue, MAX_EVENT_PAGES)
+    finder = NextJobFinder(checked.conn, checked.queue)
+    for page in scan_members(checked.conn, checked.queue.key(b"repeat")):
         if is_sample and len(visited) >= MAX_SAMPLED_SCHEDULERS:
             checked.is_covered = False
             return
@@ -208,7 +208,7 @@ def _read_schedulers(
         for start in range(0, len(members), BATCH_SIZE):
             batch = members[start : start + BATCH_SIZE]
             for scheduler, job in schedulers.read_schedulers(
-                checked.link, checked.queue, batch, runs, finder
+                checked.conn, checked.queue, batch, runs, finder
             ):
                 if (
                     job
@@ -240,7 +240,7 @@ def _group_unmatched_jobs(
     unmatched = (job for job in _iter_jobs_due_at(checked, due_ms) if job not in matched_ids)
     while ids := [*islice(unmatched, BATCH_SIZE)]:
         reads = [("HMGET", checked.queue.key(job), "rjk", "opts") for job in ids]
-        for job, values in zip(ids, execute_pipeline(checked.link, reads), strict=True):
+        for job, values in zip(ids, execute_pipeline(checked.conn, reads), strict=True):
             if isinstance(values, tuple) and (run := _parse_run(job, values)):
                 groups.setdefault(to_bytes(run.scheduler) if values[0] else b"", []).append(job)
     return groups
@@ -257,7 +257,7 @@ def _find_job_by_due_time(
         return None
     same_time = unmatched.get(scheduler.id) or unmatched.get(b"", [])
     ids = [*islice((job for job in same_time if job not in matched_ids), BATCH_SIZE)]
-    for job in schedulers.read_jobs(checked.link, checked.queue, ids):
+    for job in schedulers.read_jobs(checked.conn, checked.queue, ids):
         if not job.is_finished:
             matched_ids.add(job.id)
             return job
@@ -291,7 +291,7 @@ def _find_stray_jobs(
     checked: CheckedQueue, matched_ids: set[bytes], now_ms: int
 ) -> Iterator[QueueFinding]:
     """Yield findings for future scheduled jobs that do not match any scheduler's next run."""
-    link = checked.link
+    conn = checked.conn
     key = checked.queue.key
     future = (
         job
@@ -308,14 +308,14 @@ def _find_stray_jobs(
             for job in ids
         )
         for job, (score, fields, same_time) in zip(
-            ids, execute_batches(link, batches), strict=True
+            ids, execute_batches(conn, batches), strict=True
         ):
             if not (score and isinstance(fields, tuple) and fields[0]) or fields[1]:
                 continue
             if not _parse_run(job, fields[2:]):
                 continue
             if fields[2]:
-                (due,) = execute_pipeline(link, [("ZSCORE", key("repeat"), fields[2])])
+                (due,) = execute_pipeline(conn, [("ZSCORE", key("repeat"), fields[2])])
                 is_stray = as_int(due) != model.extract_due_time(job)
             else:
                 is_stray = same_time == 0

@@ -70,7 +70,7 @@ def _read_stable_jobs(checked: CheckedQueue, ids: Sequence[bytes]) -> JobFactsBy
     hashes = [build_fields_command(checked.queue.key(job)) for job in ids]
     scores = checked.build_score_commands(ids)
     first, score_replies, heads, second_score_replies, second = execute_batches(
-        checked.link, (hashes, scores, checked.build_list_commands(), scores, hashes)
+        checked.conn, (hashes, scores, checked.build_list_commands(), scores, hashes)
     )
     states = parse_zset_states(ids, score_replies)
     second_states = parse_zset_states(ids, second_score_replies)
@@ -90,7 +90,7 @@ def _read_stable_jobs(checked: CheckedQueue, ids: Sequence[bytes]) -> JobFactsBy
 
 def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
     """Classify hashes as complete, partial or foreign, and find leftover log and flow keys."""
-    conn = checked.link
+    conn = checked.conn
     key = checked.queue.key
     batches = []
     for job, facts in jobs.items():
@@ -138,7 +138,7 @@ def _read_parents(checked: CheckedQueue, jobs: JobFactsById) -> None:
         key = checked.queue.key(job)
         commands += [("EXISTS", parent), ("HMGET", key, "parent", "finishedOn", "timestamp")]
     # A rejected command is inconclusive.
-    replies = iter(checked.link.call_all(commands) if commands else ())
+    replies = iter(checked.conn.call_all(commands) if commands else ())
     for job, exists, fields in zip(children, replies, replies, strict=True):
         if exists == 0 and isinstance(fields, tuple) and fields[2] and not fields[1]:
             is_lost = not invariants.may_outlive_parent(fields[0] or b"")
@@ -155,7 +155,7 @@ def _read_outcomes(checked: CheckedQueue, jobs: JobFactsById) -> None:
         for job in finished_ids
     )
     for job, (reason, result) in zip(
-        finished_ids, execute_batches(checked.link, batches), strict=True
+        finished_ids, execute_batches(checked.conn, batches), strict=True
     ):
         jobs[job] = jobs[job]._replace(has_failed=reason == 1 and result != 1)
 
@@ -165,7 +165,7 @@ def _find_displaced(checked: CheckedQueue, jobs: JobFactsById) -> None:
     missing = [job for job, facts in jobs.items() if facts.states and not facts.is_job]
     for other in invariants.iter_unprefixed_queues(checked.queue) if missing else ():
         commands = [("HMGET", other.key(job), "timestamp", "opts") for job in missing]
-        for job, reply in zip(missing, checked.link.call_all(commands), strict=True):
+        for job, reply in zip(missing, checked.conn.call_all(commands), strict=True):
             match reply:
                 case (bytes() as timestamp, bytes()) if not jobs[job].displaced_to:
                     jobs[job] = jobs[job]._replace(
@@ -186,10 +186,10 @@ def _find_rivals(checked: CheckedQueue, jobs: JobFactsById) -> None:
         ]
         for rival in rivals if ids else ():
             exists = [("HEXISTS", rival.queue.key(job), "opts") for job in ids]
-            before = execute_pipeline(checked.link, exists)
+            before = execute_pipeline(checked.conn, exists)
             listed_ids, is_known = rival.find_ids_in_any_state(ids)
             for job, *has_own_hash in zip(
-                ids, before, execute_pipeline(checked.link, exists), strict=True
+                ids, before, execute_pipeline(checked.conn, exists), strict=True
             ):
                 if rival.queue != name and 1 in has_own_hash:
                     continue
@@ -219,7 +219,7 @@ def _mark_claimed_jobs(checked: CheckedQueue, jobs: JobFactsById) -> None:
         listed_ids, is_known = host.find_ids_in_any_state([prefix + job for job in unlisted])
         ids = [job for job in unlisted if prefix + job in listed_ids or not is_known]
         host_hashes = execute_pipeline(
-            checked.link, [("HEXISTS", host.queue.key(job), "opts") for job in ids]
+            checked.conn, [("HEXISTS", host.queue.key(job), "opts") for job in ids]
         )
         claimed.update(
             job for job, exists in zip(ids, host_hashes, strict=True) if prefix or exists != 1
@@ -229,7 +229,7 @@ def _mark_claimed_jobs(checked: CheckedQueue, jobs: JobFactsById) -> None:
     ]
     stems = (checked.queue.key(job.rpartition(b":")[0]) for job in nested)
     counters = execute_pipeline(
-        checked.link, [("EXISTS", stem + b":id", stem + b":meta") for stem in stems]
+        checked.conn, [("EXISTS", stem + b":id", stem + b":meta") for stem in stems]
     )
     claimed.update(job for job, exists in zip(nested, counters, strict=True) if exists != 0)
     for job in claimed:
@@ -275,10 +275,10 @@ def _format_evidence(kind: ProblemKind, job: JobFacts, now_ms: int) -> str:
 def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[QueueFinding]:
     """Yield findings for jobs with auto-generated IDs that are ahead of the ID counter."""
     key = checked.queue.key
-    (counter,) = execute_pipeline(checked.link, [("GET", key("id"))])
+    (counter,) = execute_pipeline(checked.conn, [("GET", key("id"))])
     ids_above_counter = [job for job in ids if int(job) > as_int(counter)]
     replies = execute_pipeline(
-        checked.link, [("HGET", key(job), "opts") for job in ids_above_counter]
+        checked.conn, [("HGET", key(job), "opts") for job in ids_above_counter]
     )
     for job, options in zip(ids_above_counter, replies, strict=True):
         if isinstance(options, bytes) and identity.is_generated(job, options):

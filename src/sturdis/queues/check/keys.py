@@ -93,7 +93,7 @@ class KeyClassifier:
 
     def __init__(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         db: int | None,
         queues: Mapping[Queue, CheckedQueue],
         chosen: Collection[Queue],
@@ -101,7 +101,7 @@ class KeyClassifier:
         *,
         measure: bool,
     ) -> None:
-        self._link = link
+        self._conn = conn
         self._queues = queues
         self._chosen = chosen
         self._candidate_queues = possible
@@ -152,10 +152,10 @@ class KeyClassifier:
             (b"MEMORY", b"USAGE", key, b"SAMPLES", MEMORY_USAGE_SAMPLES)
             for key, _location, _queue in keys
         ]
-        sizes = _execute_unchecked(self._link, commands)
+        sizes = _execute_unchecked(self._conn, commands)
         if sizes and fallbacks.is_command_unavailable(sizes[0]):
             return fallbacks.estimate_key_sizes(
-                self._link, [key for key, _location, _queue in keys]
+                self._conn, [key for key, _location, _queue in keys]
             )
         return [size if isinstance(size, int) else 0 for size in sizes]
 
@@ -184,7 +184,7 @@ class KeyClassifier:
             for key, _queue, _size in keys
             for command in (("HMGET", key, "timestamp", "opts"), ("TYPE", key), ("PTTL", key))
         ]
-        replies = iter(_execute_unchecked(self._link, commands))
+        replies = iter(_execute_unchecked(self._conn, commands))
         for (key, queue, size), fields, kind, ttl in zip(
             keys, replies, replies, replies, strict=True
         ):
@@ -212,13 +212,13 @@ class KeyClassifier:
                 (names if is_likely else unlikely_names).append(queue.key(suffix))
         commands = [(b"HMGET", name, *_JOB_FIELDS) for name in names]
         replies = execute_pipeline(
-            self._link, [*commands, *((b"TYPE", name) for name in unlikely_names)]
+            self._conn, [*commands, *((b"TYPE", name) for name in unlikely_names)]
         )
         types = zip(unlikely_names, replies[len(names) :], strict=True)
         hashes = dict(zip(names, replies, strict=False))
         if others := [name for name, kind in types if kind == b"hash"]:
             commands = [(b"HMGET", name, *_JOB_FIELDS) for name in others]
-            hashes.update(zip(others, execute_pipeline(self._link, commands), strict=True))
+            hashes.update(zip(others, execute_pipeline(self._conn, commands), strict=True))
         return hashes
 
     def _add_queue_keys(self, by_queue: Mapping[Queue, Sequence[_ScannedKey]]) -> None:
@@ -240,7 +240,7 @@ class KeyClassifier:
             for queue, key in others
             for command_name in ("TYPE", "PTTL")
         ]
-        replies = iter(execute_pipeline(self._link, reads))
+        replies = iter(execute_pipeline(self._conn, reads))
         for (queue, key), key_kind, kind, ttl in zip(
             others, self._classify(others), replies, replies, strict=True
         ):
@@ -252,7 +252,7 @@ class KeyClassifier:
             queue: [*{key.id: None for key in queue_keys}] for queue, queue_keys in job_keys.items()
         }
         scores = execute_batches(
-            self._link, (self._queues[queue].build_score_commands(ids[queue]) for queue in job_keys)
+            self._conn, (self._queues[queue].build_score_commands(ids[queue]) for queue in job_keys)
         )
         missing_parents = self._find_missing_parents(chain(*job_keys.values()))
         for (queue, queue_keys), reply in zip(job_keys.items(), scores, strict=True):
@@ -265,7 +265,7 @@ class KeyClassifier:
 
     def _find_missing_parents(self, keys: Iterable[_JobKey]) -> set[bytes]:
         parents = {key.parent for key in keys if key.parent and not key.is_finished}
-        replies = _execute_unchecked(self._link, [("EXISTS", parent) for parent in parents])
+        replies = _execute_unchecked(self._conn, [("EXISTS", parent) for parent in parents])
         return {parent for parent, exists in zip(parents, replies, strict=True) if exists == 0}
 
     def _classify(self, keys: Sequence[tuple[Queue, _ScannedKey]]) -> list[KeyKind]:
@@ -285,7 +285,7 @@ class KeyClassifier:
                 lookups.append((index, scheduler, ("ZSCORE", queue.key("repeat"), member)))
                 if layout.extract_scheduler_id(key.suffix):
                     kinds[index] = KeyKind(KeyRole.JOB, "hash", key.suffix)
-        replies = execute_pipeline(self._link, [command for _index, _kind, command in lookups])
+        replies = execute_pipeline(self._conn, [command for _index, _kind, command in lookups])
         for (index, kind, _command), reply in zip(lookups, replies, strict=True):
             if reply == 1 or isinstance(reply, bytes):
                 kinds[index] = kind
@@ -352,7 +352,7 @@ class KeyClassifier:
 
 
 def _execute_unchecked(
-    link: RedisConnection, commands: Sequence[tuple[bytes | str | int, ...]]
+    conn: RedisConnection, commands: Sequence[tuple[bytes | str | int, ...]]
 ) -> Sequence[Reply]:
     """Run commands without raising on errors: an ACL may deny keys outside the queues."""
-    return budget.call_all(link, commands) if commands else ()
+    return budget.call_all(conn, commands) if commands else ()

@@ -135,7 +135,7 @@ def _find_leftover_keys(check: DatabaseCheck) -> list[tuple[Queue, KeySizeStats]
     }
     parts = ("meta", "stalled-check", *(state.part for state in STATES))
     exists = execute_batches(
-        check.link, ([("EXISTS", queue.key(part)) for part in parts] for queue in leftover)
+        check.conn, ([("EXISTS", queue.key(part)) for part in parts] for queue in leftover)
     )
     return [
         entry for entry, replies in zip(leftover.items(), exists, strict=True) if not any(replies)
@@ -149,7 +149,7 @@ def _classify_leftover_keys(check: DatabaseCheck, queue: Queue) -> ProblemKind:
 def _find_abandoned_queues(
     check: DatabaseCheck, connected: Sequence[WorkerConnection]
 ) -> Iterator[QueueProblem]:
-    db = check.link.db if check.db is None else check.db
+    db = check.conn.db if check.db is None else check.db
     names = {worker.name for worker in connected if worker.db == db}
     unshared = (queue for queue, checked in check.chosen.items() if not checked.is_shared)
     idle = [queue for queue in unshared if names.isdisjoint(queue.worker_names)]
@@ -166,8 +166,8 @@ def _find_abandoned_queues(
     now_ms = clock.now_ms()
     for queue, latest, (has_worker, delayed, *finished_replies) in zip(
         idle,
-        events.read_latest_events(check.link, idle, 1),
-        execute_batches(check.link, batches),
+        events.read_latest_events(check.conn, idle, 1),
+        execute_batches(check.conn, batches),
         strict=True,
     ):
         event_ms = latest[0].time_ms if latest else 0
@@ -178,8 +178,8 @@ def _find_abandoned_queues(
         )
         if has_worker or latest is None or now_ms - last_ms < ABANDONED_AFTER_MS:
             continue
-        fingerprint = activity.read_fingerprint(check.link, queue)
-        job_ms = activity.find_newest_job_ms(check.link, queue, now_ms - ABANDONED_AFTER_MS)
+        fingerprint = activity.read_fingerprint(check.conn, queue)
+        job_ms = activity.find_newest_job_ms(check.conn, queue, now_ms - ABANDONED_AFTER_MS)
         if job_ms is None:
             continue
         last_ms = max(last_ms, job_ms)
@@ -239,10 +239,10 @@ def _measure_fixed_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
 
     def measure_page(start: int) -> list[int]:
         page = keys[start : start + MAX_PIPELINE_COMMANDS]
-        return key_sizes(check.link, page, MEMORY_USAGE_SAMPLES)
+        return key_sizes(check.conn, page, MEMORY_USAGE_SAMPLES)
 
     starts = range(0, len(keys), MAX_PIPELINE_COMMANDS)
-    sizes = chain.from_iterable(map_interleaved(check.link, measure_page, starts))
+    sizes = chain.from_iterable(map_interleaved(check.conn, measure_page, starts))
     for checked in check.chosen.values():
         counts = {**checked.snapshot.counts, "events": checked.snapshot.events}
         for suffix, size in zip(layout.QUEUE_KEYS, sizes, strict=False):  # this queue's sizes

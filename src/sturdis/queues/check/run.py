@@ -115,9 +115,9 @@ class CheckSession(Struct, frozen=True):
         return self.index.get_finding(LAST_ROUND, problem.queue, problem.kind, name)
 
 
-def can_measure_memory(link: RedisConnection) -> bool:
+def can_measure_memory(conn: RedisConnection) -> bool:
     """Return whether MEMORY USAGE is available. Some managed services disable it."""
-    reply = link.call("MEMORY", "USAGE", "bull:sturdis:meta")
+    reply = conn.call("MEMORY", "USAGE", "bull:sturdis:meta")
     if not isinstance(reply, ErrorReply):
         return True
     # The key may belong to another master, or be outside the user's key patterns.
@@ -126,7 +126,7 @@ def can_measure_memory(link: RedisConnection) -> bool:
 
 
 def check(
-    link: RedisConnection,
+    conn: RedisConnection,
     budget: CheckBudget = UNLIMITED_BUDGET,
     names: Sequence[Queue] = (),
     *,
@@ -139,7 +139,7 @@ def check(
     """Check the queues of all databases and masters.
 
     Args:
-        link: The connection. If its URL specifies a database, others are skipped.
+        conn: The connection. If its URL specifies a database, others are skipped.
         budget: Limits for the check. Anything skipped is noted in the report.
         names: Only check queues with these names, in any database.
         found: Recent queue discovery results to reuse.
@@ -158,7 +158,7 @@ def check(
     """
     rules = ignoring.parse(ignore)
     with open_check_session(
-        link, budget, names, found=found, one_node=one_node, measure=measure, progress=progress
+        conn, budget, names, found=found, one_node=one_node, measure=measure, progress=progress
     ) as checked:
         return _apply_ignore_rules(checked.report, rules)
 
@@ -180,7 +180,7 @@ def _apply_ignore_rules(report: QueueCheckReport, rules: ignoring.IgnoreRules) -
 
 @contextmanager
 def open_check_session(
-    link: RedisConnection,
+    conn: RedisConnection,
     budget: CheckBudget = UNLIMITED_BUDGET,
     names: Sequence[Queue] = (),
     *,
@@ -192,7 +192,7 @@ def open_check_session(
     """Run `check`, and keep the individual findings available until the block ends."""
     on_progress: Callable[[str], None] = progress or (lambda _message: None)
     with (
-        Masters(link, one_node=one_node) as masters,
+        Masters(conn, one_node=one_node) as masters,
         temporary_database(check_index.SCHEMA) as database,
     ):
         index = CheckIndex(database)
@@ -200,13 +200,13 @@ def open_check_session(
             _unpack_search_result(found) if found else _search(masters, budget, on_progress)
         )
         _add_requested_queues(databases, names)
-        parts = [(name, db) for db in databases for name in masters.links]
+        parts = [(name, db) for db in databases for name in masters.conns]
         workers = search.list_workers(masters)
         checks: list[DatabaseCheck] = []
         problems: list[QueueProblem] = []
         shares: list[MemoryShare] = []
         for name, db in parts:
-            if name not in masters.links:
+            if name not in masters.conns:
                 continue
             snapshots, candidates = databases[db]
             on_master = [
@@ -214,7 +214,7 @@ def open_check_session(
             ]
             with masters.use_master(name) as master, keyspace.using_database(master, db):
                 db_check = DatabaseCheck(
-                    link=master,
+                    conn=master,
                     db=db,
                     index=index,
                     snapshots=on_master,
@@ -226,7 +226,7 @@ def open_check_session(
                 problems += iter_problems(db_check, workers)
                 shares += iter_memory_shares(db_check)
                 checks.append(db_check)
-        _require_keys(link, names, checks)
+        _require_keys(conn, names, checks)
         report = _build_report(checks, problems, shares, search.update_coverage(coverage, masters))
         yield CheckSession(
             report, masters, index, tuple(queue for db_check in checks for queue in db_check.queues)
@@ -262,9 +262,9 @@ def _search(
     unread: list[Queue] = []
     for db, candidates in result.databases.items():
         snapshots: list[QueueSnapshot] = []
-        for name, link, on_master in masters.iter_queue_owners(candidates.names):
-            with masters.use_master(name), keyspace.using_database(link, db):
-                snapshots += _read_permitted(link, on_master, unread)
+        for name, conn, on_master in masters.iter_queue_owners(candidates.names):
+            with masters.use_master(name), keyspace.using_database(conn, db):
+                snapshots += _read_permitted(conn, on_master, unread)
         databases[db] = (
             snapshots,
             frozenset(candidates.names) - {snapshot.queue for snapshot in snapshots},
@@ -273,18 +273,18 @@ def _search(
 
 
 def _read_permitted(
-    link: RedisConnection, names: Sequence[Queue], unread: list[Queue]
+    conn: RedisConnection, names: Sequence[Queue], unread: list[Queue]
 ) -> list[QueueSnapshot]:
     """Snapshot the queues that the user can access, and add the rest to `unread`."""
     try:
-        return queues.snapshot_queues(link, names)
+        return queues.snapshot_queues(conn, names)
     except RefusedError as error:
         if not ErrorReply(str(error)).is_command_unavailable:
             raise
     if len(names) == 1:
         unread += names
         return []
-    return [snapshot for name in names for snapshot in _read_permitted(link, [name], unread)]
+    return [snapshot for name in names for snapshot in _read_permitted(conn, [name], unread)]
 
 
 def _add_requested_queues(databases: _Databases, names: Sequence[Queue]) -> None:
@@ -297,12 +297,12 @@ def _add_requested_queues(databases: _Databases, names: Sequence[Queue]) -> None
 
 
 def _require_keys(
-    link: RedisConnection, names: Sequence[Queue], checks: Sequence[DatabaseCheck]
+    conn: RedisConnection, names: Sequence[Queue], checks: Sequence[DatabaseCheck]
 ) -> None:
     existing = {queue.base for db_check in checks for queue in db_check.iter_nonempty_queues()}
     for name in names:
         if name.base not in existing:
-            discovery.require_queue(link, name)
+            discovery.require_queue(conn, name)
 
 
 def _build_report(

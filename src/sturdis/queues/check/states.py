@@ -48,7 +48,7 @@ def _fit_page_size(page_size: int, entries: int) -> int:
 class CheckedQueue:
     """Per-queue state tracked during a check."""
 
-    link: RedisConnection
+    conn: RedisConnection
     index: CheckIndex
     snapshot: QueueSnapshot
     hosts: list[tuple["CheckedQueue", bytes]] = field(default_factory=list)
@@ -117,23 +117,23 @@ class CheckedQueue:
         ]
         if any(counts.get(state) for state in LIST_KEY_SUFFIXES):
             walks.append(self._iter_list_pages(deadline, counts))
-        check_pages = partial(map_interleaved, self.link, check_page, max_tasks=PAGES_IN_PROGRESS)
-        map_interleaved(self.link, check_pages, walks)
+        check_pages = partial(map_interleaved, self.conn, check_page, max_tasks=PAGES_IN_PROGRESS)
+        map_interleaved(self.conn, check_pages, walks)
         self.is_covered &= self.is_walked
 
     def _iter_set_pages(self, state: str, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
         page_size = budget.clamp_page_size(
-            self.link, _fit_page_size(self.page_size, self.snapshot.counts[state])
+            self.conn, _fit_page_size(self.page_size, self.snapshot.counts[state])
         )
         cursor = b"0"
         while True:
             command = ("ZSCAN", self.queue.key(state), cursor, "COUNT", page_size)
-            (reply,) = execute_pipeline(self.link, [command])
+            (reply,) = execute_pipeline(self.conn, [command])
             cursor, entries = reply if isinstance(reply, tuple) else (b"0", ())
             yield state, as_byte_strings(entries)[::2]
             if cursor == b"0":
                 return
-            if get_work_time(self.link) > deadline:
+            if get_work_time(self.conn) > deadline:
                 self.is_covered = False
                 return
 
@@ -141,18 +141,18 @@ class CheckedQueue:
         def flag_batch(start: int) -> None:
             batch = ids[start : start + flows.PARENT_BATCH_SIZE]
             stuck = flows.find_stuck_parents(
-                self.link, self.queue, batch, first_page_only=is_sample
+                self.conn, self.queue, batch, first_page_only=is_sample
             )
             parents = {dead_end.parent: 0 for dead_end in stuck}
             self.index.add_suspects(self.queue, SuspectKind.PARENT, parents.items())
 
         starts = range(0, len(ids), flows.PARENT_BATCH_SIZE)
-        map_interleaved(self.link, flag_batch, starts, BATCHES_IN_PROGRESS)
+        map_interleaved(self.conn, flag_batch, starts, BATCHES_IN_PROGRESS)
 
     def refresh(self, deadline: float) -> None:
         """Reindex the lists if any might be too long for a single LRANGE."""
         lengths = execute_pipeline(
-            self.link, [("LLEN", self.queue.key(part)) for part in LIST_KEY_SUFFIXES.values()]
+            self.conn, [("LLEN", self.queue.key(part)) for part in LIST_KEY_SUFFIXES.values()]
         )
         self.is_walked = False
         if any(isinstance(length, int) and length >= LIST_HEAD_SIZE // 2 for length in lengths):
@@ -166,32 +166,32 @@ class CheckedQueue:
     ) -> Iterator[tuple[str, Sequence[bytes]]]:
         self.index.clear_list_entries(self.queue)
         paused = [("EXISTS", self.queue.key("paused"))]  # before BullMQ 6, pausing renames `wait`
-        before = execute_pipeline(self.link, paused)
+        before = execute_pipeline(self.conn, paused)
         is_complete = True
         for state, part in LIST_KEY_SUFFIXES.items():
             is_sampled = self.samples_long_lists and self.snapshot.counts.get(state, 0) >= PAGE_SIZE
             page_size = _fit_page_size(PAGE_SIZE, lengths.get(state, 0))
             walk = ListScanner(
-                self.link, self.queue.key(part), SAMPLE_PAGE_SIZE if is_sampled else page_size
+                self.conn, self.queue.key(part), SAMPLE_PAGE_SIZE if is_sampled else page_size
             )
             for entries in walk:
                 self.index.add_list_entries(self.queue, state, entries)  # Bull allows the id `0:0`
                 is_bull = self.snapshot.is_bull
                 yield state, [job for job in entries if is_bull or not is_marker(job)]
-                if get_work_time(self.link) > deadline:
+                if get_work_time(self.conn) > deadline:
                     break
             is_complete &= walk.is_complete
-        self.is_walked = is_complete and before == execute_pipeline(self.link, paused)
+        self.is_walked = is_complete and before == execute_pipeline(self.conn, paused)
 
     def _check_entries(self, state: str, ids: Sequence[bytes]) -> None:
         if not ids:
             return
         base = self.queue.key(b"")
         keys = [base + job for job in ids]
-        (existing,) = execute_pipeline(self.link, [("EXISTS", *keys)])
+        (existing,) = execute_pipeline(self.conn, [("EXISTS", *keys)])
         if existing != len(keys):
             replies = zip(
-                ids, execute_pipeline(self.link, [("EXISTS", key) for key in keys]), strict=True
+                ids, execute_pipeline(self.conn, [("EXISTS", key) for key in keys]), strict=True
             )
             self.index.add_suspects(
                 self.queue, SuspectKind.JOB, [(job, 0) for job, exists in replies if exists == 0]
@@ -234,7 +234,7 @@ class CheckedQueue:
     def find_ids_in_any_state(self, ids: Sequence[bytes]) -> tuple[set[bytes], bool]:
         """Return the ids that are in any state, and whether all lists were read completely."""
         replies = execute_pipeline(
-            self.link, [*self.build_score_commands(ids), *self.build_list_commands()]
+            self.conn, [*self.build_score_commands(ids), *self.build_list_commands()]
         )
         zset_states = parse_zset_states(ids, replies[: len(SORTED_SET_STATES)])
         list_states, is_known = self.parse_list_states(ids, replies[len(SORTED_SET_STATES) :])

@@ -37,22 +37,22 @@ class RepairCase(Struct):
 
 
 def build_leftover_cases(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
     """Build repair cases for incomplete jobs, including partial hashes and related keys."""
-    cases = build_cases_with_keys(link, queue, found)
+    cases = build_cases_with_keys(conn, queue, found)
     return [case for case in cases if _REMNANT_FIELDS.issuperset(_get_field_names(case))]
 
 
 def build_cases_with_keys(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
     """Build a repair case for each finding, saving the job's hash, logs and flow keys."""
     cases = [RepairCase(finding.name, finding.stamp) for finding in found]
-    _add_keys(link, queue, "hash", [(case, case.name) for case in cases])
+    _add_keys(conn, queue, "hash", [(case, case.name) for case in cases])
     for part, kind in layout.PART_TYPES.items():
         _add_keys(
-            link, queue, kind, [(case, b"%s:%s" % (case.name, part.encode())) for case in cases]
+            conn, queue, kind, [(case, b"%s:%s" % (case.name, part.encode())) for case in cases]
         )
     for case in cases:
         job_id = to_text(case.name)
@@ -79,34 +79,34 @@ def _is_log_or_flow_key(key: SavedKey) -> bool:
 
 
 def find_expiring_ids(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> set[bytes]:
     """Return the ids that have a key with a TTL."""
     suffixes = [b"", *(b":" + part.encode() for part in layout.PART_TYPES)]
     batches = (
         [("PTTL", queue.key(finding.name + suffix)) for suffix in suffixes] for finding in found
     )
-    pairs = zip(found, execute_batches(link, batches), strict=True)
+    pairs = zip(found, execute_batches(conn, batches), strict=True)
     return {finding.name for finding, ttls in pairs if any(map(reader.ttl_to_expiry_ms, ttls))}
 
 
 def build_full_job_cases(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
     """Build repair cases that save each job key. Unlike job lines, these preserve TTLs."""
-    cases = build_cases_with_keys(link, queue, found)
-    _add_deduplication(link, queue, cases)
+    cases = build_cases_with_keys(conn, queue, found)
+    _add_deduplication(conn, queue, cases)
     return cases
 
 
 def _add_keys(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     kind: RedisType,
     requested_keys: Sequence[tuple[RepairCase, bytes]],
 ) -> None:
     types = execute_pipeline(
-        link, [("TYPE", queue.key(suffix)) for _case, suffix in requested_keys]
+        conn, [("TYPE", queue.key(suffix)) for _case, suffix in requested_keys]
     )
     present = [
         entry
@@ -115,21 +115,21 @@ def _add_keys(
     ]
     keys = [queue.key(suffix) for _case, suffix in present]
     expiries = [
-        *map(reader.ttl_to_expiry_ms, execute_pipeline(link, [("PTTL", key) for key in keys]))
+        *map(reader.ttl_to_expiry_ms, execute_pipeline(conn, [("PTTL", key) for key in keys]))
     ]
-    contents = reader.read_keys(link, kind, keys)
+    contents = reader.read_keys(conn, kind, keys)
     for (case, suffix), values, expires in zip(present, contents, expiries, strict=True):
         if values:
             case.keys.append(SavedKey(to_text(suffix), kind, values, expires))
 
 
 def add_entries(
-    link: RedisConnection, queue: Queue, cases: Sequence[RepairCase], parts: Sequence[str]
+    conn: RedisConnection, queue: Queue, cases: Sequence[RepairCase], parts: Sequence[str]
 ) -> None:
     """Add each job's scores from the sorted sets in `parts` to its repair case."""
     names = [case.name for case in cases]
     replies = execute_pipeline(
-        link, [("ZMSCORE", queue.key(part), *names) for part in parts if names]
+        conn, [("ZMSCORE", queue.key(part), *names) for part in parts if names]
     )
     for part, scores in zip(parts, replies, strict=False):
         for case, score in zip(cases, scores if isinstance(scores, tuple) else (), strict=False):
@@ -138,14 +138,14 @@ def add_entries(
 
 
 def build_requeue_cases(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     found: Sequence[QueueFinding],
     due_times: dict[bytes, str],
     staged_marks: dict[bytes, list[bytes]],
 ) -> Iterator[RepairCase]:
     """Yield a case for each orphaned job, given the result of `events.read_last_states`."""
-    delays = execute_pipeline(link, [("HGET", queue.key(job.name), "delay") for job in found])
+    delays = execute_pipeline(conn, [("HGET", queue.key(job.name), "delay") for job in found])
     for job, delay in zip(found, delays, strict=True):
         undo_details = [delay] if isinstance(delay, bytes) else []
         timestamp = job.stamp.partition(b"|")[0]
@@ -156,14 +156,14 @@ def build_requeue_cases(
 
 
 def build_duplicate_cases(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
     """Return cases for jobs that are listed more than once, with their state entries."""
     cases = [RepairCase(finding.name, finding.stamp) for finding in found]
-    add_entries(link, queue, cases, SORTED_SET_STATES)
+    add_entries(conn, queue, cases, SORTED_SET_STATES)
     for part in ("wait", "paused"):
         replies = execute_pipeline(
-            link, [("LPOS", queue.key(part), case.name, "COUNT", 0) for case in cases]
+            conn, [("LPOS", queue.key(part), case.name, "COUNT", 0) for case in cases]
         )
         for case, positions in zip(cases, replies, strict=True):
             case.entries += [(part, "")] * (len(positions) if isinstance(positions, tuple) else 0)
@@ -171,20 +171,20 @@ def build_duplicate_cases(
 
 
 def build_stuck_parent_cases(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding], *, fails: bool
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding], *, fails: bool
 ) -> Iterator[RepairCase]:
     """Yield cases for stuck parents and the children that block them.
 
     A parent with many such children gets several cases.
     """
     children: dict[bytes, list[bytes]] = {finding.name: [] for finding in found}
-    for dead_end in flows.find_stuck_parents(link, queue, [*children]):
+    for dead_end in flows.find_stuck_parents(conn, queue, [*children]):
         if dead_end.child and dead_end.kind is found[0].kind:
             children[dead_end.parent].append(dead_end.child)
     cases = [RepairCase(finding.name, finding.stamp) for finding in found]
-    add_entries(link, queue, cases, ["waiting-children"])
+    add_entries(conn, queue, cases, ["waiting-children"])
     if fails:
-        _add_deduplication(link, queue, cases)
+        _add_deduplication(conn, queue, cases)
     for case in cases:
         blocking = children[case.name][: 1 if fails else None]
         if case.entries and (blocking or found[0].kind is ProblemKind.NO_CHILDREN):
@@ -200,12 +200,12 @@ def build_stuck_parent_cases(
                 )
 
 
-def _add_deduplication(link: RedisConnection, queue: Queue, cases: Sequence[RepairCase]) -> None:
-    names = execute_pipeline(link, [("HGET", queue.key(case.name), "deid") for case in cases])
+def _add_deduplication(conn: RedisConnection, queue: Queue, cases: Sequence[RepairCase]) -> None:
+    names = execute_pipeline(conn, [("HGET", queue.key(case.name), "deid") for case in cases])
     for case, name in zip(cases, names, strict=True):
         if isinstance(name, bytes):
             key = queue.key(b"de:" + name)
-            if execute_pipeline(link, [("GET", key), ("PTTL", key)]) == [case.name, -1]:
+            if execute_pipeline(conn, [("GET", key), ("PTTL", key)]) == [case.name, -1]:
                 case.keys.append(_deduplication_key(name, case.name))
 
 
@@ -231,29 +231,29 @@ def _find_next_job_ids(
 
 
 def build_dead_scheduler_cases(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
     """Return cases for dead schedulers, with their hashes and possible next job IDs."""
-    next_ids = _find_next_job_ids(link, queue, found)
+    next_ids = _find_next_job_ids(conn, queue, found)
     cases = [RepairCase(finding.name, finding.stamp, next_ids[finding.name]) for finding in found]
     _add_keys(
-        link, queue, "hash", [(case, layout.SCHEDULED_JOB_PREFIX + case.name) for case in cases]
+        conn, queue, "hash", [(case, layout.SCHEDULED_JOB_PREFIX + case.name) for case in cases]
     )
-    add_entries(link, queue, cases, ["repeat"])
+    add_entries(conn, queue, cases, ["repeat"])
     return cases
 
 
 def build_restart_cases(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding], now_ms: int
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding], now_ms: int
 ) -> Iterator[RepairCase]:
     """Yield a replacement job for each dead scheduler, based on its last job or template."""
-    (version,) = execute_pipeline(link, [("HGET", queue.key("meta"), "version")])
-    next_ids = _find_next_job_ids(link, queue, found)
+    (version,) = execute_pipeline(conn, [("HGET", queue.key("meta"), "version")])
+    next_ids = _find_next_job_ids(conn, queue, found)
     for finding in found:
         ids = next_ids[finding.name]
         keys = (queue.key(suffix) for suffix in (layout.SCHEDULED_JOB_PREFIX + finding.name, *ids))
         scheduler_fields, *jobs = map(
-            as_mapping, execute_pipeline(link, [("HGETALL", key) for key in keys])
+            as_mapping, execute_pipeline(conn, [("HGETALL", key) for key in keys])
         )
         scheduler = schedulers.Scheduler.from_hash(
             finding.name, int(finding.stamp), scheduler_fields
@@ -267,7 +267,7 @@ def build_restart_cases(
         new_ids = [
             b"%s:%d" % (stem, ms) for ms in islice(schedulers.iter_restart_times(scheduler), 100)
         ]
-        exists_replies = execute_pipeline(link, [("EXISTS", queue.key(job)) for job in new_ids])
+        exists_replies = execute_pipeline(conn, [("EXISTS", queue.key(job)) for job in new_ids])
         new_id = next(
             (job for job, exists in zip(new_ids, exists_replies, strict=True) if not exists), b""
         )
@@ -277,11 +277,11 @@ def build_restart_cases(
 
 
 def build_displaced_job_cases(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
     """Return cases for hashes that `keyPrefix` misplaced, saving any partial hash they replace."""
     bases = {finding.name: finding.related + b":" for finding in found}
-    cases = build_leftover_cases(link, queue, found)
+    cases = build_leftover_cases(conn, queue, found)
     for case in cases:
         case.stamp, _space, timestamp = case.stamp.rpartition(b" ")
         case.details = case.undo_details = [bases[case.name], timestamp]

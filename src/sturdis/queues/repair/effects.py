@@ -38,10 +38,10 @@ def find_stuck_parents(
 def _iter_parent_problems(
     checked: CheckSession, queue: Queue, ids: Sequence[bytes], owners: layout.KeyOwnerIndex
 ) -> Iterator[QueueProblem]:
-    link = checked.masters.get_connection(queue)
-    checked_queue = CheckedQueue(link, checked.index, QueueSnapshot(queue))
+    conn = checked.masters.get_connection(queue)
+    checked_queue = CheckedQueue(conn, checked.index, QueueSnapshot(queue))
     by_kind: dict[ProblemKind, list[QueueFinding]] = defaultdict(list)
-    with keyspace.using_database(link, queue.db):
+    with keyspace.using_database(conn, queue.db):
         for start in range(0, len(ids), BATCH_SIZE):
             batch = ids[start : start + BATCH_SIZE]
             for finding in job_references.inspect_parents(

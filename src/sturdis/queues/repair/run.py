@@ -76,7 +76,7 @@ def repair(
     export: UndoFile,
     *,
     release: int | None = None,
-    done: Callable[[int], None] = lambda _fixed: None,
+    on_progress: Callable[[int], None] = lambda _fixed: None,
 ) -> list[RepairStepResult]:
     """Apply a repair plan.
 
@@ -85,7 +85,7 @@ def repair(
         plan: The fixes to apply.
         export: The undo file, written before each change.
         release: The BullMQ major version, if specified by the user.
-        done: Called after each step with the number of cases fixed so far.
+        on_progress: Called after each step with the number of cases fixed so far.
 
     Raises:
         OutputError: The export cannot be written. Unsaved data is never changed.
@@ -100,21 +100,21 @@ def repair(
     }
     for step in plan.steps:
         queue = step.problem.queue
-        link = checked.masters.get_connection(queue)
-        budget.get_budget(link).purpose = "change"
+        conn = checked.masters.get_connection(queue)
+        budget.get_budget(conn).purpose = "change"
         outcomes.append(outcome := RepairStepResult(step))
         if step.action == "delete":
             outcome.export = repair_abandoned.export_path(export.path, len(outcomes))
             outcome.fixed = repair_abandoned.delete_queue(checked, queue, outcome.export)
-            done(sum(result.fixed for result in outcomes))
+            on_progress(sum(result.fixed for result in outcomes))
             continue
-        with keyspace.using_database(link, queue.db):
-            is_queue = bool(queues.snapshot_queues(link, [queue]))
+        with keyspace.using_database(conn, queue.db):
+            is_queue = bool(queues.snapshot_queues(conn, [queue]))
             major = (
-                version_detection.detect_version(link, queue, release) if is_queue else release or 0
+                version_detection.detect_version(conn, queue, release) if is_queue else release or 0
             )
             fixer = _Fixer(
-                link=link,
+                conn=conn,
                 checked=checked,
                 step=step,
                 export=export,
@@ -122,22 +122,22 @@ def repair(
                 now_ms=now_ms,
                 ledger=ledger,
                 children=children[queue.db],
-                due_times=events.read_last_states(link, queue) if step.action == "requeue" else {},
-                staged_marks=history.read_staged_marks(link, queue)
+                due_times=events.read_last_states(conn, queue) if step.action == "requeue" else {},
+                staged_marks=history.read_staged_marks(conn, queue)
                 if step.action == "requeue"
                 else {},
             )
             for fixed in fixer.run(outcome.parents):
                 outcome.fixed += fixed
-                done(sum(result.fixed for result in outcomes))
+                on_progress(sum(result.fixed for result in outcomes))
     ledger.close()
     return outcomes
 
 
-def compute_batch_size(link: RedisConnection, queue: Queue) -> int:
+def compute_batch_size(conn: RedisConnection, queue: Queue) -> int:
     """Return the script batch size for fixes that need to search the queue's lists."""
     lengths = execute_pipeline(
-        link, [("LLEN", queue.key(part)) for part in LIST_KEY_SUFFIXES.values()]
+        conn, [("LLEN", queue.key(part)) for part in LIST_KEY_SUFFIXES.values()]
     )
     return max(1, min(SCRIPT_BATCH_SIZE, MAX_LIST_COMPARISONS // max(1, sum(map(as_int, lengths)))))
 
@@ -170,7 +170,7 @@ class _SkippedFixTracker:
 
 
 class _Fixer(Struct, frozen=True):
-    link: RedisConnection
+    conn: RedisConnection
     checked: CheckSession
     step: RepairStep
     export: UndoFile
@@ -200,10 +200,10 @@ class _Fixer(Struct, frozen=True):
         if action == "requeue" and self.release != version_detection.LEGACY_BULL_VERSION:
             parents.update(map(self.queue.key, self._hold_parents()))
         size = (
-            compute_batch_size(self.link, self.queue) if action == "single" else EXPORT_BATCH_SIZE
+            compute_batch_size(self.conn, self.queue) if action == "single" else EXPORT_BATCH_SIZE
         )
         lists = ListWatcher(
-            self.link, [self.queue.key(part) for part in LIST_KEY_SUFFIXES.values()], self
+            self.conn, [self.queue.key(part) for part in LIST_KEY_SUFFIXES.values()], self
         )
         while batch := [*islice(findings, size)]:
             if problem.kind in ORPHAN_KINDS:
@@ -214,7 +214,7 @@ class _Fixer(Struct, frozen=True):
                     ("HGET", self.queue.key(finding.name), "parentKey") for finding in batch
                 ]
                 parents.update(
-                    key for key in execute_pipeline(self.link, commands) if isinstance(key, bytes)
+                    key for key in execute_pipeline(self.conn, commands) if isinstance(key, bytes)
                 )
             if batch and action == "drop":
                 yield self._drop(batch)
@@ -230,39 +230,39 @@ class _Fixer(Struct, frozen=True):
         return [job for job in jobs if job in self.due_times]
 
     def _build_cases(self, findings: Sequence[QueueFinding]) -> Sequence[RepairCase]:
-        link = self.link
+        conn = self.conn
         queue = self.queue
         action = self.step.action
         cases: Iterable[RepairCase]
         match action:
             case "unlist":
                 cases = self._split_by_sorted_set(
-                    repair_cases.build_leftover_cases(link, queue, findings)
+                    repair_cases.build_leftover_cases(conn, queue, findings)
                 )
             case "single":
-                cases = repair_cases.build_duplicate_cases(link, queue, findings)
+                cases = repair_cases.build_duplicate_cases(conn, queue, findings)
             case "collect" | "release" | "fail":
                 cases = repair_cases.build_stuck_parent_cases(
-                    link, queue, findings, fails=action == "fail"
+                    conn, queue, findings, fails=action == "fail"
                 )
             case "forget":
                 cases = repair_cases.build_deduplication_cases(findings)
             case "unschedule":
-                cases = repair_cases.build_dead_scheduler_cases(link, queue, findings)
+                cases = repair_cases.build_dead_scheduler_cases(conn, queue, findings)
             case "restart":
-                cases = repair_cases.build_restart_cases(link, queue, findings, self.now_ms)
+                cases = repair_cases.build_restart_cases(conn, queue, findings, self.now_ms)
             case "move":
-                cases = repair_cases.build_displaced_job_cases(link, queue, findings)
+                cases = repair_cases.build_displaced_job_cases(conn, queue, findings)
             case "requeue":
                 cases = repair_cases.build_requeue_cases(
-                    link, queue, findings, self.due_times, self.staged_marks
+                    conn, queue, findings, self.due_times, self.staged_marks
                 )
             case _:
                 cases = (RepairCase(finding.name, finding.stamp) for finding in findings)
         return [*cases]
 
     def _split_by_sorted_set(self, cases: Sequence[RepairCase]) -> Iterator[RepairCase]:
-        repair_cases.add_entries(self.link, self.queue, cases, SORTED_SET_STATES)
+        repair_cases.add_entries(self.conn, self.queue, cases, SORTED_SET_STATES)
         for case in cases:
             for entry in case.entries:
                 yield RepairCase(
@@ -279,7 +279,7 @@ class _Fixer(Struct, frozen=True):
 
     def _remove_from_list(self, part: str) -> Iterator[int]:
         """Remove dangling IDs in one pass from the list's tail, yielding a count per batch."""
-        cursor = ListCursor(self.link, self.queue.key(part))
+        cursor = ListCursor(self.conn, self.queue.key(part))
         while not cursor.is_at_end:
             offsets = cursor.read(self, SCRIPT_BATCH_SIZE)
             findings = [
@@ -287,7 +287,7 @@ class _Fixer(Struct, frozen=True):
                 for job in offsets
                 if (finding := self.checked.get_finding(self.step.problem, job))
             ]
-            cases = repair_cases.build_leftover_cases(self.link, self.queue, findings)
+            cases = repair_cases.build_leftover_cases(self.conn, self.queue, findings)
             for case in cases:
                 window = (
                     max(0, min(offsets.values()) - OFFSET_MARGIN),
@@ -303,16 +303,16 @@ class _Fixer(Struct, frozen=True):
 
         A leak that has gained a TTL since the check is skipped.
         """
-        link = self.link
+        conn = self.conn
         queue = self.queue
-        expiring = repair_cases.find_expiring_ids(link, queue, findings)
+        expiring = repair_cases.find_expiring_ids(conn, queue, findings)
         persistent = [finding for finding in findings if finding.name not in expiring]
         # A stamp begins with the job's timestamp, which a partial hash lacks.
         partial = [finding for finding in persistent if finding.stamp.startswith(b"|")]
-        cases = repair_cases.build_leftover_cases(link, queue, partial)
+        cases = repair_cases.build_leftover_cases(conn, queue, partial)
         if self.step.problem.kind not in (*LEAK_KINDS, ProblemKind.UNPROVEN):
             with_ttl = [finding for finding in findings if finding.name in expiring]
-            cases += repair_cases.build_full_job_cases(link, queue, with_ttl)
+            cases += repair_cases.build_full_job_cases(conn, queue, with_ttl)
         complete_jobs = [finding for finding in persistent if not finding.stamp.startswith(b"|")]
         return len(self._save_and_apply(cases)) + (
             self._drop_jobs(complete_jobs) if complete_jobs else 0
@@ -322,7 +322,7 @@ class _Fixer(Struct, frozen=True):
         """Export complete jobs as ordinary job lines, and delete them."""
         stamps = {finding.name: finding.stamp for finding in findings}
         cases = []
-        for jobs in reader.read_raw_jobs(self.link, self.queue, dict.fromkeys(stamps, b"")):
+        for jobs in reader.read_raw_jobs(self.conn, self.queue, dict.fromkeys(stamps, b"")):
             self.export.save(self.queue, ORPHANED, jobs, self.release)
             for job in jobs:
                 details = repair_cases.build_deletion_args(
@@ -362,16 +362,18 @@ class _Fixer(Struct, frozen=True):
         fixed: set[bytes] = set()
         size = SCRIPT_BATCH_SIZE
         if self.step.action == "requeue":
-            size = limit_insertions(self.link, self.queue, self.release, size)
+            size = limit_insertions(self.conn, self.queue, self.release, size)
         for batch in _iter_batches(cases, size):
             arguments = chain(
                 *((case.name, case.stamp, len(case.details), *case.details) for case in batch)
             )
             args = (self.step.action, self.now_ms, *arguments)
             applied = scripts.run_repair_script(
-                self.link, "repair", self.queue, self.release, *args
+                self.conn, "repair", self.queue, self.release, *args
             )
-            fixed.update(case.name for case, done in zip(batch, applied, strict=True) if done)
+            fixed.update(
+                case.name for case, is_applied in zip(batch, applied, strict=True) if is_applied
+            )
         return fixed
 
 

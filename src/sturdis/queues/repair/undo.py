@@ -36,16 +36,16 @@ def undo(
     for (queue, action), group in groupby(fixes, key=lambda fix: (get_line_queue(fix), fix.action)):
         target = targets[queue]
         with (
-            keyspace.using_database(target.link, target.queue.db),
-            target.link.override_timeout(SCRIPT_TIMEOUT_SECONDS),
+            keyspace.using_database(target.conn, target.queue.db),
+            target.conn.override_timeout(SCRIPT_TIMEOUT_SECONDS),
         ):
             is_large = action in ("drop", "release", "collect")  # logs or children
-            size = 5 if is_large else compute_batch_size(target.link, target.queue)
+            size = 5 if is_large else compute_batch_size(target.conn, target.queue)
             while batch := [*islice(group, size)]:
                 args = (action, *chain(*map(_iter_script_args, batch)))
                 flags = iter(
                     scripts.run_repair_script(
-                        target.link, "undo", target.queue, target.release, *args
+                        target.conn, "undo", target.queue, target.release, *args
                     )
                 )
                 for fix, has_written, is_complete in zip(batch, flags, flags, strict=True):

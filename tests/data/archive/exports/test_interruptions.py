@@ -85,11 +85,11 @@ def connect_through(proxy):
 def make_busy(server, stack):
     """Run an endless script until `stack` is closed."""
     server.call("CONFIG", "SET", "busy-reply-threshold", 1)
-    link = stack.enter_context(RedisConnection(Address(LOOPBACK, server.port)))
+    conn = stack.enter_context(RedisConnection(Address(LOOPBACK, server.port)))
     killer = stack.enter_context(RedisConnection(Address(LOOPBACK, server.port)))
-    link.send(("EVAL", "while true do end", 0))
+    conn.send(("EVAL", "while true do end", 0))
     wait_until(lambda: isinstance(killer.call("PING"), ErrorReply), "the server is busy")
-    stack.callback(link.receive)
+    stack.callback(conn.receive)
     stack.callback(killer.call, "SCRIPT", "KILL")
 
 

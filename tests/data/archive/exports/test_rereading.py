@@ -372,7 +372,7 @@ def test_one_poll_finds_new_queues_among_many_keys_with_similar_names(server):
     for name in names:
         seed_jobs(server, name, 1)
     poller = ChangePoller()
-    with at_address(f"redis://{LOOPBACK}:{server.port}").link() as link, Masters(link) as masters:
+    with at_address(f"redis://{LOOPBACK}:{server.port}").link() as conn, Masters(conn) as masters:
         poller.has_changed(masters, had_events=False)
         found = {snapshot.queue.name for snapshot in poller.scan_new_queues(masters, ())}
     assert found == names

@@ -90,8 +90,8 @@ class JobIdMapper(Struct, frozen=True):
         if not self.conflicts:
             return job
         queue = get_line_queue(job)
-        place = self._map_id(queue, job.place) if job.state in LIST_STATES else job.place
-        job = replace(job, id=self._map_id(queue, job.id), place=place)
+        position = self._map_id(queue, job.place) if job.state in LIST_STATES else job.place
+        job = replace(job, id=self._map_id(queue, job.id), place=position)
         if "parentKey" not in job.fields and not any(_get_children(job)):
             return job
         fields = dict(job.fields)

@@ -98,13 +98,13 @@ class SavedJob(Struct, frozen=True):
         for name, end in _PARTS.items():
             if values := getattr(line, name):
                 keys[end] = [*map(to_bytes, values)]
-        job, place, file = map(to_bytes, (line.id, line.place, line.file))
+        job, position, file = map(to_bytes, (line.id, line.place, line.file))
         return cls(
             queue=get_line_queue(line),
             state=line.state,
             release=line.major or line.release or 0,
             id=job,
-            place=place,
+            place=position,
             keys=keys,
             file=file,
         )
@@ -206,15 +206,15 @@ def estimate_job_bytes(job: JobLine) -> int:
 
 
 def batch_entries(
-    entries: Iterable[RestoreEntry], most: int, most_bytes: int = BATCH_BYTES
+    entries: Iterable[RestoreEntry], limit: int, most_bytes: int = BATCH_BYTES
 ) -> Iterator[list[RestoreEntry]]:
-    """Yield entries in batches limited to `most` jobs and roughly `most_bytes` bytes."""
+    """Yield entries in batches limited to `limit` jobs and roughly `most_bytes` bytes."""
     batch: list[RestoreEntry] = []
     size = 0
     for entry in entries:
         batch.append(entry)
         size += estimate_job_bytes(entry.line)
-        if len(batch) >= most or size >= most_bytes:
+        if len(batch) >= limit or size >= most_bytes:
             yield batch
             batch = []
             size = 0
@@ -225,7 +225,7 @@ def batch_entries(
 class DestinationQueue(Struct, frozen=True):
     """A queue being restored. Methods raise TargetError if the server rejects a command."""
 
-    link: RedisConnection
+    conn: RedisConnection
     """The connection to the queue's master."""
     queue: Queue
     release: int
@@ -242,26 +242,26 @@ class DestinationQueue(Struct, frozen=True):
 
         The server holds a request up to three times: as received, as arguments, and in Lua.
         """
-        return min(BATCH_BYTES, budget.reply_limits(self.link).batch // 3)
+        return min(BATCH_BYTES, budget.reply_limits(self.conn).batch // 3)
 
     @property
     def pipeline_depth(self) -> int:
         """Number of batches to pipeline, limited to about one round trip of server time."""
-        return max(1, int(min(MAX_PIPELINE_DEPTH, self.link.round_trip_seconds / BATCH_SECONDS)))
+        return max(1, int(min(MAX_PIPELINE_DEPTH, self.conn.round_trip_seconds / BATCH_SECONDS)))
 
     def run(self, name: scripts.ScriptName, *arguments: str | bytes | int) -> Reply:
         """Run a script on the queue and return its reply."""
         with (
-            keyspace.using_database(self.link, self.queue.db),
-            self.link.override_timeout(SCRIPT_TIMEOUT_SECONDS),
+            keyspace.using_database(self.conn, self.queue.db),
+            self.conn.override_timeout(SCRIPT_TIMEOUT_SECONDS),
         ):
-            reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
+            reply = scripts.run(self.conn, name, self.queue, self.release, *arguments)
         return self._require_success(reply)
 
     def _require_success(self, reply: Reply) -> Reply:
         if isinstance(reply, ErrorReply):
             error = scripts.script_rejected_error(
-                self.link, f"restore jobs into {self.queue}", self.queue, reply
+                self.conn, f"restore jobs into {self.queue}", self.queue, reply
             )
             if "OOM" in reply.text:  # the usual advice, to clean, might delete restored jobs
                 error.do = (
@@ -302,7 +302,7 @@ class DestinationQueue(Struct, frozen=True):
 
     def _run_batch(self, action: str, entries: Sequence[RestoreEntry]) -> Sequence[str]:
         if not (reply := self._run_jobs(action, self._build_arguments(action, entries))):
-            _LINKS_WITHOUT_MSGPACK.add(self.link)
+            _LINKS_WITHOUT_MSGPACK.add(self.conn)
             reply = self._run_jobs(action, self._build_arguments(action, entries))
         return reply[1:]
 
@@ -349,10 +349,10 @@ class DestinationQueue(Struct, frozen=True):
                 marks = (entry.mark for entry in reversed(batch))
                 required_mark = next(filter(None, marks), required_mark)
         with (
-            keyspace.using_database(self.link, queue.db),
-            self.link.override_timeout(SCRIPT_TIMEOUT_SECONDS),
+            keyspace.using_database(self.conn, queue.db),
+            self.conn.override_timeout(SCRIPT_TIMEOUT_SECONDS),
         ):
-            return self.link.call_all(commands)
+            return self.conn.call_all(commands)
 
     def _build_header(self, action: str, required_mark: bytes = b"") -> Command:
         return action, clock.now_ms(), int(self.again), required_mark
@@ -360,7 +360,7 @@ class DestinationQueue(Struct, frozen=True):
     def _build_arguments(
         self, action: str, entries: Sequence[RestoreEntry]
     ) -> list[bytes | int | str]:
-        if self.link not in _LINKS_WITHOUT_MSGPACK:
+        if self.conn not in _LINKS_WITHOUT_MSGPACK:
             packed = _pack_plain_jobs(entries, with_content=action != "check")
             # Unpacking makes another copy in the server's memory.
             if packed and 2 * len(packed) <= self.batch_bytes:
@@ -415,8 +415,8 @@ class DestinationQueue(Struct, frozen=True):
         """Yield the IDs of saved jobs that their scheduler has since replaced."""
         saved_jobs = saved_jobs or NextJobIndex()
         saved = {to_bytes(line.id): line.due_ms for line in lines}
-        with keyspace.using_database(self.link, self.queue.db):
-            scores = self.link.call_all(
+        with keyspace.using_database(self.conn, self.queue.db):
+            scores = self.conn.call_all(
                 [("ZSCORE", self.queue.key("repeat"), name) for name in saved]
             )
             due_times = {
@@ -424,11 +424,11 @@ class DestinationQueue(Struct, frozen=True):
                 for name, score in zip(saved, scores, strict=True)
                 if isinstance(score, bytes)
             }
-            finder = NextJobFinder(self.link, self.queue, saved_jobs)
+            finder = NextJobFinder(self.conn, self.queue, saved_jobs)
             candidates = finder.find_ids(due_times)
             ids = [*chain(*candidates.values())]
             counts = (
-                self.link.call_all([("EXISTS", self.queue.key(job)) for job in ids]) if ids else ()
+                self.conn.call_all([("EXISTS", self.queue.key(job)) for job in ids]) if ids else ()
             )
         live = {job for job, count in zip(ids, counts, strict=True) if count == 1}
         for name, next_ids in candidates.items():

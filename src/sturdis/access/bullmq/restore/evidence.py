@@ -26,21 +26,21 @@ class RemovalEvidence:
 
     def __init__(self, to: DestinationQueue) -> None:
         self._destination = to
-        with keyspace.using_database(to.link, to.queue.db):
-            changes = merge_events(events.read(to.link, to.queue), details=False)
+        with keyspace.using_database(to.conn, to.queue.db):
+            changes = merge_events(events.read(to.conn, to.queue), details=False)
         self._last_events = {change.id: change.state for change in changes}
 
     def was_deleted(self, job: JobLine) -> bool | None:
         """Return whether a job was deleted in its saved state; None if there is no evidence."""
         if identity.find_scheduled_run(job.id, job.fields):  # its scheduler has replaced it
             return False
-        link = self._destination.link
+        conn = self._destination.conn
         queue = self._destination.queue
         name = to_bytes(job.id)
-        with keyspace.using_database(link, queue.db):
+        with keyspace.using_database(conn, queue.db):
             state = queue.key(job.state if job.state in SORTED_SET_STATES else "delayed")
             read_marker = ("HGET", queue.key(history.HISTORY_KEY), RestoreEntry(job, job.id).mark)
-            progress, score = execute_pipeline(link, [read_marker, ("ZSCORE", state, name)])
+            progress, score = execute_pipeline(conn, [read_marker, ("ZSCORE", state, name)])
         if progress == b"removed" or score is not None:  # a worker would have removed the id
             return True
         # Trimming drops the oldest events, so if any event for a job remains, its latest does too.

@@ -23,31 +23,31 @@ class HeldIdFinder:
 
     def read_ids(self, destination: DestinationQueue) -> dict[bytes, bytes]:
         """Map each reserved ID of a queue to its deduplication ID."""
-        link, queue = destination.link, destination.queue
+        conn, queue = destination.conn, destination.queue
         prefix = queue.key(b"dn:")
-        with keyspace.using_database(link, queue.db):
-            if (link, queue.db) not in self._keys:
-                self._keys[link, queue.db] = _scan_held_keys(link)
-            candidates = self._keys[link, queue.db]
+        with keyspace.using_database(conn, queue.db):
+            if (conn, queue.db) not in self._keys:
+                self._keys[conn, queue.db] = _scan_held_keys(conn)
+            candidates = self._keys[conn, queue.db]
             if candidates is None:
-                candidates = {*_iter_possible_keys(link, queue)}
+                candidates = {*_iter_possible_keys(conn, queue)}
             keys = [key for key in candidates if key.startswith(prefix)]
-            ids = execute_pipeline(link, (("HGET", key, "jid") for key in keys))
+            ids = execute_pipeline(conn, (("HGET", key, "jid") for key in keys))
         pairs = zip(ids, keys, strict=True)
         return {job: key.removeprefix(prefix) for job, key in pairs if isinstance(job, bytes)}
 
 
-def _scan_held_keys(link: RedisConnection) -> set[bytes] | None:
+def _scan_held_keys(conn: RedisConnection) -> set[bytes] | None:
     """Return the keys of all held jobs in a database, or None if the user may not scan it."""
     with suppress_codes("target.refused"):
-        batches = scan_batches(link, "MATCH", "*:dn:*", at_once=MAX_SCAN_COUNT)
+        batches = scan_batches(conn, "MATCH", "*:dn:*", at_once=MAX_SCAN_COUNT)
         return {key for batch in batches for key in batch}
     return None
 
 
-def _iter_possible_keys(link: RedisConnection, queue: Queue) -> Iterator[bytes]:
+def _iter_possible_keys(conn: RedisConnection, queue: Queue) -> Iterator[bytes]:
     """Yield the key in which each deduplicated job would hold another. This reads every job."""
-    for ids in reader.scan_state_ids(link, queue, FINISHED_STATES):
-        for name in execute_pipeline(link, (("HGET", queue.key(job), "deid") for job in ids)):
+    for ids in reader.scan_state_ids(conn, queue, FINISHED_STATES):
+        for name in execute_pipeline(conn, (("HGET", queue.key(job), "deid") for job in ids)):
             if isinstance(name, bytes):
                 yield queue.key(b"dn:" + name)

@@ -374,16 +374,16 @@ class JobComparison:
         """Record which list holds each id, and return whether all lists were read completely."""
         # Until BullMQ 6, pausing renames `wait`, which would hide its jobs from the walk.
         paused = [("EXISTS", destination.queue.key("paused"))]
-        with keyspace.using_database(destination.link, destination.queue.db):
-            before = execute_pipeline(destination.link, paused)
+        with keyspace.using_database(destination.conn, destination.queue.db):
+            before = execute_pipeline(destination.conn, paused)
             is_complete = True
             for name in _LISTS:
-                walk = ListScanner(destination.link, destination.queue.key(name))
+                walk = ListScanner(destination.conn, destination.queue.key(name))
                 ids = enumerate(job for page in walk for job in page)
                 rows = ((name, position, number, job) for position, job in ids)
                 self.update("list = ?, position = ?", "queue = ? AND id = ?", rows)
                 is_complete &= walk.is_complete
-            return is_complete and before == execute_pipeline(destination.link, paused)
+            return is_complete and before == execute_pipeline(destination.conn, paused)
 
     def _find_orphaned_jobs(self, number: int, *, are_lists_whole: bool) -> None:
         unscored = f"queue = {number} AND verdict = 'unscored'"

@@ -119,10 +119,10 @@ class JobRestorePlan(Struct):
 
 
 def plan_restore(
-    link: RedisConnection, path: Path, saved: ExportSummary, options: JobRestoreOptions
+    conn: RedisConnection, path: Path, saved: ExportSummary, options: JobRestoreOptions
 ) -> JobRestorePlan:
     """Plan `run.restore` without making changes. Raises the same errors as a real run."""
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         destinations = resolve_destinations(masters, saved, options)
         dry_targets = {
             queue: replace(destination, is_plan=True) for queue, destination in destinations.items()

@@ -95,7 +95,7 @@ def restore(
     saved: ExportSummary,
     targets: Mapping[Queue, DestinationQueue],
     options: JobRestoreOptions,
-    done: Callable[[int], None],
+    on_progress: Callable[[int], None],
     *,
     batch: int = BATCH_SIZE,
 ) -> JobRestoreResult:
@@ -109,7 +109,7 @@ def restore(
         saved: The file's summary. The caller handles any corrupt lines and gaps.
         targets: The destination for each saved queue.
         options: The restore options.
-        done: Called after each batch with the number of jobs restored.
+        on_progress: Called after each batch with the number of jobs restored.
         batch: The maximum number of jobs per batch.
 
     Raises:
@@ -132,9 +132,9 @@ def restore(
     written = Counter[str]()
     lines: OffsetLines = iter_queue_lines(path)
     if options.after_restart and all(state in FINISHED_STATES for _queue, state in saved.jobs):
-        lines = _write_history(lines, targets, written, done)
+        lines = _write_history(lines, targets, written, on_progress)
     with compare_with_server(path, saved, targets, wait_list.SCHEMA, lines=lines) as comparison:
-        run = _JobRestorer(comparison, plan.build_job_plan(comparison, options), done, batch)
+        run = _JobRestorer(comparison, plan.build_job_plan(comparison, options), on_progress, batch)
         run.result.not_paused = not_paused
         run.result.paused = paused
         run.result.by_state = written
@@ -189,12 +189,12 @@ class _JobRestorer:
         self,
         comparison: JobComparison,
         planned: plan.JobRestorePlan,
-        done: Callable[[int], None],
+        on_progress: Callable[[int], None],
         batch: int,
     ) -> None:
         self._comparison = comparison
         self._plan = planned
-        self._on_progress = done
+        self._on_progress = on_progress
         self._batch_size = batch
         self._targets = comparison.targets
         self.result = JobRestoreResult.from_plan(planned)
@@ -239,9 +239,9 @@ class _JobRestorer:
         for queue, group in groupby(lines, key=get_line_queue):
             destination = self._targets[queue]
             ids = [to_bytes(line.id) for line in group]
-            with keyspace.using_database(destination.link, destination.queue.db):
+            with keyspace.using_database(destination.conn, destination.queue.db):
                 result.stuck_parents += len(
-                    flows.select_blocked_parents(destination.link, destination.queue, ids)
+                    flows.select_blocked_parents(destination.conn, destination.queue, ids)
                 )
 
     def _remove_dangling_ids(self) -> None:
@@ -264,7 +264,7 @@ class _JobRestorer:
                 database=comparison.database,
                 to=destination,
                 load=comparison.read_entry,
-                tell=self._report_progress,
+                on_progress=self._report_progress,
                 batch=self._batch_size,
             )
             lists.restore(number, may_merge=not has_priorities)

@@ -46,7 +46,7 @@ def has_unknown_children(job: JobLine) -> bool:
 
 
 def read_due_times(
-    link: RedisConnection, queue: Queue, schedulers: Sequence[SchedulerLine]
+    conn: RedisConnection, queue: Queue, schedulers: Sequence[SchedulerLine]
 ) -> list[int | None]:
     """Return each scheduler's live due time, or None if it or its template is missing.
 
@@ -57,7 +57,7 @@ def read_due_times(
         template = queue.key(layout.SCHEDULED_JOB_PREFIX + name)
         reads.append([("ZSCORE", queue.key("repeat"), name), ("HEXISTS", template, "name")])
     times: list[int | None] = []
-    for scheduler, (score, has_name) in zip(schedulers, execute_batches(link, reads), strict=True):
+    for scheduler, (score, has_name) in zip(schedulers, execute_batches(conn, reads), strict=True):
         has_template = has_name == 1 or "name" not in scheduler.fields
         times.append(
             layout.parse_due_time(score) if isinstance(score, bytes) and has_template else None
@@ -71,14 +71,14 @@ def find_finished_next_jobs(
     saved_jobs: identity.NextJobIndex | None = None,
 ) -> Iterator[bytes]:
     """Yield the id of a missing scheduler's next job, if that job has finished."""
-    link = destination.link
+    conn = destination.conn
     queue = destination.queue
     ids = (saved_jobs or identity.NextJobIndex()).get_ids(to_bytes(scheduler.id), scheduler.due_ms)
-    with keyspace.using_database(link, queue.db):
-        if read_due_times(link, queue, [scheduler]) != [None]:
+    with keyspace.using_database(conn, queue.db):
+        if read_due_times(conn, queue, [scheduler]) != [None]:
             return
         finished = execute_pipeline(
-            link, [("HEXISTS", queue.key(job), "finishedOn") for job in ids]
+            conn, [("HEXISTS", queue.key(job), "finishedOn") for job in ids]
         )
     yield from (job for job, is_finished in zip(ids, finished, strict=True) if is_finished == 1)
 
@@ -97,24 +97,24 @@ class ChildResultFinder:
         if not children:
             return results
         saved = dict(zip(parent.processed[::2], parent.processed[1::2], strict=False))
-        with keyspace.using_database(of.link, of.queue.db):
-            counts = of.link.call_all([("EXISTS", to_bytes(child)) for child in children])
+        with keyspace.using_database(of.conn, of.queue.db):
+            counts = of.conn.call_all([("EXISTS", to_bytes(child)) for child in children])
             for child in (key for key, count in zip(children, counts, strict=True) if count == 0):
                 base, _colon, job = child.rpartition(":")
                 if queue := queue_from_base(to_bytes(base), of.queue.db):
-                    first_ms, changes = self._load_changes(of.link, queue)
+                    first_ms, changes = self._load_changes(of.conn, queue)
                     change = _select_child(changes.get(job, ()), first_ms, parent, saved.get(child))
                     if change and change.state == "completed":
                         results += (child, change.detail)
         return results
 
     def _load_changes(
-        self, link: RedisConnection, queue: Queue
+        self, conn: RedisConnection, queue: Queue
     ) -> tuple[int, Mapping[str, Sequence[JobChange]]]:
         """Return the time of a queue's first change, and its jobs' changes by ID."""
         if queue not in self._streams:
             try:
-                changes = merge_events(events.read(link, queue))
+                changes = merge_events(events.read(conn, queue))
             except RefusedError:  # the user may read only the parent's queue
                 changes = []
             times = (event_sort_key(change.added or change.event)[0] for change in changes)

@@ -28,7 +28,7 @@ class JobRestoreOptions(Struct, frozen=True):
 
 
 def map_destinations(
-    link: RedisConnection, saved: ExportSummary, source_db: int | None = None
+    conn: RedisConnection, saved: ExportSummary, source_db: int | None = None
 ) -> dict[Queue, Queue]:
     """Map saved queues to destinations, keeping their database unless the URL sets one.
 
@@ -47,12 +47,12 @@ def map_destinations(
             why=f"the file contains these databases: {numbers}",
             do="pass one of these numbers to --source-db",
         )
-    if not ((link.has_explicit_db or link.db) and (saved.databases or source_db is not None)):
+    if not ((conn.has_explicit_db or conn.db) and (saved.databases or source_db is not None)):
         return {queue: queue for queue in chosen}
     if len({queue.db for queue in chosen}) > 1:
         raise UsageError(
             "usage",
-            f"the file contains several databases, but the Redis URL selects database {link.db}",
+            f"the file contains several databases, but the Redis URL selects database {conn.db}",
             why=f"queues from databases {numbers} would be mixed together",
             do="remove the database number from the URL, or restore one database with "
             "--source-db N",
@@ -73,26 +73,26 @@ def resolve_destinations(
     """
     by_source = {}
     for source, queue in map_destinations(masters.entry, saved, options.source_db).items():
-        link = masters.get_connection(queue)
-        with keyspace.using_database(link, queue.db):
-            history.require_readable(link, queue)
+        conn = masters.get_connection(queue)
+        with keyspace.using_database(conn, queue.db):
+            history.require_readable(conn, queue)
             major = _resolve_version(
-                link, queue, source, saved=saved, requested_version=options.release
+                conn, queue, source, saved=saved, requested_version=options.release
             )
         by_source[source] = DestinationQueue(
-            link=link, queue=queue, release=major, again=options.again, new_ids=options.new_ids
+            conn=conn, queue=queue, release=major, again=options.again, new_ids=options.new_ids
         )
         by_source[source].get_wait_list_key()
     return by_source
 
 
 def _resolve_version(
-    link: RedisConnection, queue: Queue, source: Queue, saved: ExportSummary, requested_version: int
+    conn: RedisConnection, queue: Queue, source: Queue, saved: ExportSummary, requested_version: int
 ) -> int:
     """Detect the live queue's BullMQ version, falling back to the saved version."""
-    snapshots = queues.snapshot_queues(link, [queue])
+    snapshots = queues.snapshot_queues(conn, [queue])
     detected_version = (
-        version_detection.detect_version(link, queue)
+        version_detection.detect_version(conn, queue)
         if snapshots and snapshots[0].major
         else saved.releases[source]
     )

@@ -101,13 +101,13 @@ class WaitListRestorer:
         database: sqlite3.Connection,
         to: DestinationQueue,
         load: Callable[[int], RestoreEntry],
-        tell: BatchCallback,
+        on_progress: BatchCallback,
         batch: int,
     ) -> None:
         self._database = database
         self._destination = to
         self._load = load
-        self._on_batch = tell
+        self._on_batch = on_progress
         self._batch_size = batch
 
     def restore(self, queue: int, *, may_merge: bool) -> None:
@@ -137,13 +137,13 @@ class WaitListRestorer:
 
     def _locate_anchors(self) -> int:
         """Record where the anchors are, and return the length of the list."""
-        link = self._destination.link
+        conn = self._destination.conn
         key = self._destination.get_wait_list_key()
         position = 0
-        with keyspace.using_database(link, self._destination.queue.db):
+        with keyspace.using_database(conn, self._destination.queue.db):
             if not self._count("anchor != x''"):
-                return as_int(execute_pipeline(link, [("LLEN", key)])[0])
-            for page in ListScanner(link, key):
+                return as_int(execute_pipeline(conn, [("LLEN", key)])[0])
+            for page in ListScanner(conn, key):
                 rows = enumerate(page, start=position)
                 self._database.executemany("UPDATE runs SET position = ? WHERE anchor = ?", rows)
                 position += len(page)
@@ -233,7 +233,7 @@ class _WaitListMerge:
         token = self._token
         untaken = "SELECT id, mark FROM runs WHERE token IS NOT ?"
         key = self._destination.get_wait_list_key()
-        pages = iter(ListScanner(self._destination.link, key))
+        pages = iter(ListScanner(self._destination.conn, key))
         while (page := self._next_page(pages)) is not None:
             for anchor in page:
                 has_followers = False
@@ -249,7 +249,7 @@ class _WaitListMerge:
 
     def _next_page(self, pages: Iterator[Sequence[bytes]]) -> Sequence[bytes] | None:
         with keyspace.using_database(
-            self._destination.link, self._destination.queue.db
+            self._destination.conn, self._destination.queue.db
         ):  # each script selects anew
             return next(pages, None)
 

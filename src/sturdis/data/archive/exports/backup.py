@@ -172,7 +172,7 @@ class ExportsBackup:
                 points.append(format_time_ms(time_ms))
         return points
 
-    def verify(self, tell: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
+    def verify(self, on_progress: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
         """See `Backup.verify`. No progress is reported within an export."""
         return map(_to_restore_point, inventory.list_exports(self.store, verify=True))
 
@@ -200,11 +200,11 @@ class ExportsBackup:
         return RestoreTestReport(problems, description, values)
 
     def prune(
-        self, days: float, agree: Callable[[ExpiredObjects], None], *, dry_run: bool
+        self, days: float, confirm: Callable[[ExpiredObjects], None], *, dry_run: bool
     ) -> PruneResult:
         """See `Backup.prune`."""
         since_ms = clock.now_ms() - round(days * DAY_MS)
-        expired, open_losses = inventory.prune(self.store, since_ms, agree, dry_run=dry_run)
+        expired, open_losses = inventory.prune(self.store, since_ms, confirm, dry_run=dry_run)
         target = inventory.build_source_advice(self.store, lease.read(self.store)).target
         warnings = [
             f"{KEPT_FOR_LOSS_MESSAGE} "

@@ -158,14 +158,14 @@ def write(
         except BadLineError:  # a key that only looks like a job; copying would drop its line
             previous_export = PreviousExportIndex(earlier_database, previous, {})
             states = {}
-        for link, db, local_majors in masters.group_by_location(majors):
+        for conn, db, local_majors in masters.group_by_location(majors):
             with (
-                keyspace.using_database(link, db),
+                keyspace.using_database(conn, db),
                 temporary_database(export_index.SCHEMA) as database,
             ):
                 index = ExportJobIndex(database, local_majors)
                 exporter = _IncrementalExporter(
-                    link=link,
+                    conn=conn,
                     majors=local_majors,
                     index=index,
                     file=file,
@@ -270,7 +270,7 @@ class _IncrementalExporter(JobExporter):
             self._previous_export.mark_all_changed(queue)
             return
         for state in (name for name in SORTED_SET_STATES if current.counts.get(name)):
-            for page in lists.iter_job_positions(self.link, queue, state, lists.PAGE_SIZE):
+            for page in lists.iter_job_positions(self.conn, queue, state, lists.PAGE_SIZE):
                 self._previous_export.record_current_state(
                     queue, state, [(job, float(page[job])) for job in page]
                 )
@@ -279,13 +279,13 @@ class _IncrementalExporter(JobExporter):
     def _read_events(self, queue: Queue, before: ExportQueueState, last: str) -> bool:
         """Mark jobs with new events as changed. Return False if any events were trimmed."""
         boundary_ids = (before.before.last_event, before.progress.last_event)
-        if not events.has_events(self.link, queue, *boundary_ids):
+        if not events.has_events(self.conn, queue, *boundary_ids):
             return False
-        for event in events.read(self.link, queue, before.before.last_event, last):
+        for event in events.read(self.conn, queue, before.before.last_event, last):
             if event.job is not None:
                 self._mark_changed(queue, [event.job])
         return events.has_events(
-            self.link, queue, *boundary_ids
+            self.conn, queue, *boundary_ids
         )  # it may have been trimmed meanwhile
 
     def _compare_deduplication(self, queue: Queue) -> None:
@@ -294,7 +294,7 @@ class _IncrementalExporter(JobExporter):
         for start in range(0, len(keys), lists.PAGE_SIZE):
             page = keys[start : start + lists.PAGE_SIZE]
             (reply,) = execute_pipeline(
-                self.link, [("MGET", *(queue.key(suffix) for suffix, _offset in page))]
+                self.conn, [("MGET", *(queue.key(suffix) for suffix, _offset in page))]
             )
             owners = reply if isinstance(reply, tuple) else (None,) * len(page)
             for (_suffix, offset), owner in zip(page, owners, strict=True):
@@ -361,7 +361,7 @@ class _IncrementalExporter(JobExporter):
         if queue not in self._reusable_queues:
             return names
         is_scheduler = role is KeyRole.SCHEDULER
-        due = read_due_times(self.link, queue, names) if is_scheduler else {}
+        due = read_due_times(self.conn, queue, names) if is_scheduler else {}
         uncopied = []
         for name in names:
             offset = self._previous_export.get_offset(

@@ -438,7 +438,7 @@ def _export(
                 deleted &= {*live.scan_queues(masters)}
             commands += sum(
                 master_link.sent
-                for master_link in masters.links.values()
+                for master_link in masters.conns.values()
                 if master_link is not conn
             )
         if not deleted:

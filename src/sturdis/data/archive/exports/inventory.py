@@ -447,7 +447,7 @@ def accept(
 def prune(
     store: Store,
     since_ms: int,
-    agree: Callable[[ExpiredObjects], None] = lambda _plan: None,
+    confirm: Callable[[ExpiredObjects], None] = lambda _plan: None,
     *,
     dry_run: bool = False,
 ) -> tuple[ExpiredObjects, tuple[RecordedLoss, ...]]:
@@ -486,7 +486,7 @@ def prune(
     expired = withhold_if_provisional(store, expired)
     if expired.objects and not dry_run:
         deque(storage.read(store, storage.read_record(store, older_times[-1])), maxlen=0)
-        agree(expired)
+        confirm(expired)
         for name in names:
             store.remove(name)
     return expired, pinning_losses

@@ -61,7 +61,7 @@ class QueueFingerprint(Struct, frozen=True):
 
 
 def read_fingerprint(
-    link: RedisConnection, queue: Queue, earlier: QueueFingerprint | None = None
+    conn: RedisConnection, queue: Queue, earlier: QueueFingerprint | None = None
 ) -> QueueFingerprint:
     """Read a queue's fingerprint from the selected database. `earlier` saves commands."""
     filled = [*(earlier.sizes if earlier else _SIZE_COMMANDS)]
@@ -73,10 +73,10 @@ def read_fingerprint(
     ]
     if empty:
         commands.append(("EXISTS", *map(queue.key, empty)))
-    last_event = events.read_last_id(link, queue)
-    counters, meta, *sizes = execute_pipeline(link, commands)
+    last_event = events.read_last_id(conn, queue)
+    counters, meta, *sizes = execute_pipeline(conn, commands)
     if empty and sizes.pop() != 0:
-        sizes += execute_pipeline(link, [(_SIZE_COMMANDS[part], queue.key(part)) for part in empty])
+        sizes += execute_pipeline(conn, [(_SIZE_COMMANDS[part], queue.key(part)) for part in empty])
     size_by_part = {
         part: as_int(size) for part, size in zip((*filled, *empty), sizes, strict=False)
     }
@@ -95,8 +95,8 @@ class PairedServer(Struct, frozen=True):
         """Select the database for an exported queue, and yield the connection and live queue."""
         db = self.pairing.get_comparison_db(exported.db or 0)
         queue = Queue(exported.prefix, exported.name, None if db == self.masters.entry.db else db)
-        with keyspace.using_database(link := self.masters.get_connection(queue), queue.db):
-            yield link, queue
+        with keyspace.using_database(conn := self.masters.get_connection(queue), queue.db):
+            yield conn, queue
 
 
 def pair_server(
@@ -144,28 +144,28 @@ def read_snapshot_states(
     by_queue: dict[Queue, ExportQueueState] = {}
     for snapshot in snapshots:
         with keyspace.using_database(
-            link := masters.get_connection(snapshot.queue), snapshot.queue.db
+            conn := masters.get_connection(snapshot.queue), snapshot.queue.db
         ):
             by_queue[snapshot.queue] = _read_state(
-                link, snapshot, masters.get_master_name(snapshot.queue)
+                conn, snapshot, masters.get_master_name(snapshot.queue)
             )
     return by_queue
 
 
 def read_states(
-    link: RedisConnection, names: Sequence[Queue], master: str = ""
+    conn: RedisConnection, names: Sequence[Queue], master: str = ""
 ) -> dict[Queue, ExportQueueState]:
     """Return the states of the named queues that exist in the selected database."""
     return {
-        snapshot.queue: _read_state(link, snapshot, master)
-        for snapshot in queues.snapshot_queues(link, names)
+        snapshot.queue: _read_state(conn, snapshot, master)
+        for snapshot in queues.snapshot_queues(conn, names)
     }
 
 
-def _read_state(link: RedisConnection, snapshot: QueueSnapshot, master: str) -> ExportQueueState:
+def _read_state(conn: RedisConnection, snapshot: QueueSnapshot, master: str) -> ExportQueueState:
     queue = snapshot.queue
-    now = read_progress(link, snapshot.queue)
-    db = link.db if queue.db is None else queue.db
+    now = read_progress(conn, snapshot.queue)
+    db = conn.db if queue.db is None else queue.db
     return ExportQueueState(
         prefix=queue.prefix,
         queue=queue.name,
@@ -194,10 +194,10 @@ def require_complete(gaps: Sequence[str]) -> None:
         )
 
 
-def read_progress(link: RedisConnection, queue: Queue) -> QueueCounters:
+def read_progress(conn: RedisConnection, queue: Queue) -> QueueCounters:
     """Read a queue's counters. Its database must already be selected."""
-    (counter,) = execute_pipeline(link, [("GET", queue.key("id"))])
-    extent = events.read_extent(link, queue)
+    (counter,) = execute_pipeline(conn, [("GET", queue.key("id"))])
+    extent = events.read_extent(conn, queue)
     is_untrimmed = extent.is_untrimmed and bool(extent.first)
     return QueueCounters(
         last_id=as_int(counter),
@@ -263,7 +263,7 @@ def may_evict_jobs(fields: Mapping[str, str]) -> bool:
 
 def read_master_info(masters: Masters, *sections: str) -> list[Mapping[str, str]]:
     """Return each master's INFO fields, or an empty mapping if the command is denied."""
-    replies = (info(link, *sections) for link in masters.links.values())
+    replies = (info(conn, *sections) for conn in masters.conns.values())
     return [{} if isinstance(fields, Unavailable) else fields for fields in replies]
 
 
@@ -271,8 +271,8 @@ def describe_migrating_queues(masters: Masters, names: Sequence[Queue]) -> Itera
     """Yield a warning for each queue in a migrating slot, whose keys a scan may miss."""
     if not masters.is_cluster:
         return
-    for master, link, local_queues in masters.iter_queue_owners(names):
-        (reply,) = execute_pipeline(link, [("CLUSTER", "NODES")])
+    for master, conn, local_queues in masters.iter_queue_owners(names):
+        (reply,) = execute_pipeline(conn, [("CLUSTER", "NODES")])
         nodes = as_text(reply)
         slot_map = slots.parse(as_text(reply))
         for queue in (name for name in local_queues if slots.extract_hash_tag(name.base)):
@@ -289,8 +289,8 @@ def list_source_addresses(server: ConnectedServer, masters: Masters) -> tuple[st
 
 
 def _list_addresses(masters: Masters) -> list[str]:
-    links = (masters.entry, *masters.links.values())
-    return [str(link.address.without_login()).partition("://")[2] for link in links]
+    conns = (masters.entry, *masters.conns.values())
+    return [str(conn.address.without_login()).partition("://")[2] for conn in conns]
 
 
 def _list_sentinel_names(group: Sentinels | None) -> list[str]:

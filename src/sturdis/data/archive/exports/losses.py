@@ -146,16 +146,16 @@ def _iter_live_states(
     server: PairedServer, names: Sequence[Queue], loss: RecordedLoss
 ) -> Iterator[ExportQueueState]:
     for name in names:
-        with server.select(name) as (link, queue):
+        with server.select(name) as (conn, queue):
             # Some applications delete queues all day: read their files only after a restore.
             if name in loss.quiet:
-                may_be_restored = history.is_file_restored(link, queue, loss.file)
+                may_be_restored = history.is_file_restored(conn, queue, loss.file)
             else:
                 may_be_restored = loss.is_major or execute_pipeline(
-                    link, [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))]
+                    conn, [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))]
                 ) == [1]
             if may_be_restored:
-                for state in live.read_states(link, [queue]).values():
+                for state in live.read_states(conn, [queue]).values():
                     yield replace(state, db=name.db or 0)
 
 
@@ -262,8 +262,8 @@ class _QueueRestoreCheck:
         # ID of an evicted job stays in its list.
         has_foreign_events = loss.kind in ("eviction", "obliterate", *SERVER_WIDE_KINDS)
         self._trusts_events = bool(exported.before.last_event) and not has_foreign_events
-        with server.select(now.name) as (link, queue):
-            self._link = link
+        with server.select(now.name) as (conn, queue):
+            self._conn = conn
             self._queue = queue
         self._batch: list[JobLine | SchedulerLine] = []
         self._next_jobs = NextJobIndex()
@@ -308,7 +308,7 @@ class _QueueRestoreCheck:
         return self.lacks_one and marked == sample.marked
 
     def _count_marked_jobs(self, file: str) -> int:
-        with keyspace.using_database(self._link, self._queue.db):
+        with keyspace.using_database(self._conn, self._queue.db):
             return len(self._read_history(file)) + len(self._requeued)
 
     def add(self, line: QueueRecord, orphans: OrphanIndex) -> None:
@@ -346,22 +346,22 @@ class _QueueRestoreCheck:
             self.settled = SettledJobs.from_numbers(self.name, numbers)
         # Retention may have removed the finished jobs again.
         if not self.lacks_one and not self.is_restored:
-            with keyspace.using_database(self._link, self._queue.db):
+            with keyspace.using_database(self._conn, self._queue.db):
                 self._has_restored_job = history.is_file_restored(
-                    self._link, self._queue, self._file
+                    self._conn, self._queue, self._file
                 )
 
     def _check_batch(self) -> None:
         batch = self._batch
         self._batch = []
-        link = self._link
+        conn = self._conn
         queue = self._queue
         jobs = [line for line in batch if isinstance(line, JobLine)]
         finished = [job for job in jobs if job.state in TERMINAL_STATES]
         unfinished = [job for job in jobs if job.state not in TERMINAL_STATES]
         schedulers = [line for line in batch if isinstance(line, SchedulerLine)]
-        with keyspace.using_database(link, queue.db):
-            due_times = stuck.read_due_times(link, queue, schedulers)
+        with keyspace.using_database(conn, queue.db):
+            due_times = stuck.read_due_times(conn, queue, schedulers)
             unfinished += self._iter_scheduled_jobs(schedulers, due_times)
             unsettled = self._drop_settled_jobs(unfinished)
             self._record_settled_jobs(job for job in unfinished if _identify(job) not in unsettled)
@@ -384,7 +384,7 @@ class _QueueRestoreCheck:
             # A parent can keep its hash, and lose only its set of children.
             if self._is_eviction and not self._was_closed:
                 parents = [to_bytes(job.id) for job in unfinished if job.dependencies]
-                self.lacks_one |= bool(find_childless_parents(link, queue, parents))
+                self.lacks_one |= bool(find_childless_parents(conn, queue, parents))
             self._had_finished |= bool(finished)
             self._has_restored_job |= bool(unfinished)
             if not self._has_restored_job:
@@ -403,12 +403,12 @@ class _QueueRestoreCheck:
         if not self._orphans:
             return
         original_ids = {b"-".join(_identify(line)): job for job, line in self._orphans.items()}
-        with keyspace.using_database(self._link, self._queue.db):
-            for job in chain.from_iterable(reader.scan_state_ids(self._link, self._queue, ())):
+        with keyspace.using_database(self._conn, self._queue.db):
+            for job in chain.from_iterable(reader.scan_state_ids(self._conn, self._queue, ())):
                 self._orphans.pop(original_ids.get(job, job), None)
                 if not self._orphans:
                     break
-            for job in find_completed_jobs(self._link, self._queue, [*self._orphans]):
+            for job in find_completed_jobs(self._conn, self._queue, [*self._orphans]):
                 del self._orphans[job]
         self._settled_jobs.difference_update(map(_identify, self._orphans.values()))
         self.missing += len(self._orphans)
@@ -423,7 +423,7 @@ class _QueueRestoreCheck:
             ids = self._next_jobs.get_ids(to_bytes(scheduler.id), due) if due else ()
             for job in filter(None, map(self._scheduled.get, ids)):
                 key = self._queue.key(to_bytes(job.id))
-                (timestamp,) = execute_pipeline(self._link, [("HGET", key, "timestamp")])
+                (timestamp,) = execute_pipeline(self._conn, [("HGET", key, "timestamp")])
                 # Registering a scheduler again adds a job with the same ID and a new timestamp.
                 if timestamp in (None, to_bytes(job.fields["timestamp"])):
                     yield job
@@ -431,7 +431,7 @@ class _QueueRestoreCheck:
     def _exclude_stubs(self, jobs: Sequence[bytes]) -> set[bytes]:
         """Drop the jobs that a worker ran without their data."""
         fields = [("HMGET", self._queue.key(job), "timestamp", "processedOn") for job in jobs]
-        hashes = zip(jobs, execute_pipeline(self._link, fields), strict=True)
+        hashes = zip(jobs, execute_pipeline(self._conn, fields), strict=True)
         return {job for job, values in hashes if not is_stub(values)}
 
     def _drop_settled_jobs(self, lines: Sequence[JobLine]) -> dict[_JobIdentity, JobLine]:
@@ -457,14 +457,14 @@ class _QueueRestoreCheck:
         missing = [*jobs]
         for new_id in (False, True) if jobs else ():
             keys = (self._queue.key(b"-".join(job) if new_id else job[0]) for job in missing)
-            stored = execute_pipeline(self._link, [("HGET", key, "timestamp") for key in keys])
+            stored = execute_pipeline(self._conn, [("HGET", key, "timestamp") for key in keys])
             missing = [job for job, found in zip(missing, stored, strict=True) if found != job[1]]
         return {*missing, *(job for job in jobs if _to_marker_key(job) in self._marks.staged)}
 
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
         """Read and cache which jobs were restored from the export."""
         if self._restored is None:
-            fields = history.read_restore_markers(self._link, self._queue, file, with_staged=True)
+            fields = history.read_restore_markers(self._conn, self._queue, file, with_staged=True)
             self._restored = set(self._marks.read(fields.items()))
         return self._restored
 
@@ -472,7 +472,7 @@ class _QueueRestoreCheck:
     def _requeued(self) -> Collection[tuple[str, str]]:
         if not self._may_have_orphans:
             return set()
-        return history.read_requeued_jobs(self._link, self._queue, self._noticed_ms)
+        return history.read_requeued_jobs(self._conn, self._queue, self._noticed_ms)
 
     @cached_property
     def _finished_jobs(self) -> frozenset[bytes]:
@@ -484,7 +484,7 @@ class _QueueRestoreCheck:
         is_complete = is_untrimmed or event_order(now.first_event) <= event_order(since)
         if not (is_complete and since and now.last_event):
             return frozenset()
-        return find_finished_jobs(events.read(self._link, self._queue, since, now.last_event))
+        return find_finished_jobs(events.read(self._conn, self._queue, since, now.last_event))
 
 
 def _identify(job: JobLine) -> _JobIdentity:

@@ -25,21 +25,21 @@ from sturdis.model.bullmq.text import to_bytes, to_text
 PAGE_SIZE = 200
 
 
-def recheck(link: RedisConnection, report: RestartReport, *, is_quick: bool) -> RestartReport:
+def recheck(conn: RedisConnection, report: RestartReport, *, is_quick: bool) -> RestartReport:
     """Drop the closed differences. A quick check stops once the report is known to stay open."""
-    report = report if is_quick else apply_later_events(link, report)
+    report = report if is_quick else apply_later_events(conn, report)
     remaining: list[Difference] = []
     for start in range(0, len(report.differences), PAGE_SIZE):
         page = report.differences[start : start + PAGE_SIZE]
         is_settled = is_quick and any(not difference.is_harmless for difference in remaining)
-        remaining += page if is_settled else read_open_items(link, page)
+        remaining += page if is_settled else read_open_items(conn, page)
     return replace(report, differences=tuple(remaining))
 
 
-def apply_later_events(link: RedisConnection, report: RestartReport) -> RestartReport:
+def apply_later_events(conn: RedisConnection, report: RestartReport) -> RestartReport:
     """Account for the application's calls that leave only an event, such as an ignored add."""
     updated: list[Difference | None] = []
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         for queue, group in groupby(report.differences, attrgetter("queue")):
             members = [*group]
             is_needed = any(item.new_id or item.may_absorb_adds for item in members)
@@ -53,26 +53,26 @@ def apply_later_events(link: RedisConnection, report: RestartReport) -> RestartR
     return replace(report, differences=tuple(filter(None, updated)))
 
 
-def _read_event_kinds(link: RedisConnection, queue: Queue, after: str) -> dict[str, set[str]]:
+def _read_event_kinds(conn: RedisConnection, queue: Queue, after: str) -> dict[str, set[str]]:
     kinds: dict[str, set[str]] = {}
-    for event in events.read(link, queue, after, events.read_last_id(link, queue)):
+    for event in events.read(conn, queue, after, events.read_last_id(conn, queue)):
         if event.job:
             kinds.setdefault(to_text(event.job), set()).add(event.kind)
     return kinds
 
 
-def is_compared_server(link: RedisConnection, report: RestartReport) -> bool:
+def is_compared_server(conn: RedisConnection, report: RestartReport) -> bool:
     """Return whether this is the server process that a report is about."""
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         return live.read_run_ids(masters) == report.run_ids
 
 
 def read_open_items(
-    link: RedisConnection, candidates: Sequence[Difference]
+    conn: RedisConnection, candidates: Sequence[Difference]
 ) -> dict[Difference, QueueItem]:
     """Return the open differences, each with what the server has now."""
     items: dict[Difference, QueueItem] = {}
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         for queue, group in groupby(candidates, attrgetter("queue")):
             with keyspace.using_database(master := masters.get_connection(queue), queue.db or 0):
                 items.update(_iter_open_items(master, queue, [*group]))
@@ -80,23 +80,23 @@ def read_open_items(
 
 
 def _iter_open_items(
-    link: RedisConnection, queue: Queue, candidates: Sequence[Difference]
+    conn: RedisConnection, queue: Queue, candidates: Sequence[Difference]
 ) -> Iterator[tuple[Difference, QueueItem]]:
     ids = {to_bytes(item.id) for item in candidates if item.id and item.kind != "scheduler"}
-    jobs = _read_jobs(link, queue, sorted(ids))
+    jobs = _read_jobs(conn, queue, sorted(ids))
     mark_reads = [("HEXISTS", queue.key(HISTORY_KEY), to_bytes(item.mark)) for item in candidates]
-    for difference, has_mark in zip(candidates, execute_pipeline(link, mark_reads), strict=True):
+    for difference, has_mark in zip(candidates, execute_pipeline(conn, mark_reads), strict=True):
         if difference.kind == "scheduler":
-            current = _read_scheduler(link, queue, to_bytes(difference.id))
+            current = _read_scheduler(conn, queue, to_bytes(difference.id))
         elif difference.kind in ("pause", "settings"):
-            current = _read_settings(link, difference)
+            current = _read_settings(conn, difference)
         else:
             current = QueueItem(job=jobs.get(difference.id))
         if differences.is_open(difference, current, clock.now_ms(), is_marked=has_mark == 1):
             yield difference, current
 
 
-def _read_jobs(link: RedisConnection, queue: Queue, ids: Sequence[bytes]) -> dict[str, JobLine]:
+def _read_jobs(conn: RedisConnection, queue: Queue, ids: Sequence[bytes]) -> dict[str, JobLine]:
     return {
         to_text(job.id): JobLine(
             prefix=queue.prefix,
@@ -107,16 +107,16 @@ def _read_jobs(link: RedisConnection, queue: Queue, ids: Sequence[bytes]) -> dic
             fields=job.fields,
             **job.parts,
         )
-        for batch in reader.read_jobs(link, queue, ids)
+        for batch in reader.read_jobs(conn, queue, ids)
         for job in batch
     }
 
 
-def _read_scheduler(link: RedisConnection, queue: Queue, name: bytes) -> QueueItem:
-    if not (due_times := schedulers.read_due_times(link, queue, [name])):
+def _read_scheduler(conn: RedisConnection, queue: Queue, name: bytes) -> QueueItem:
+    if not (due_times := schedulers.read_due_times(conn, queue, [name])):
         return QueueItem()
-    jobs = _read_jobs(link, queue, NextJobFinder(link, queue).find_ids(due_times)[name])
-    (fields,) = execute_pipeline(link, [("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + name))])
+    jobs = _read_jobs(conn, queue, NextJobFinder(conn, queue).find_ids(due_times)[name])
+    (fields,) = execute_pipeline(conn, [("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + name))])
     scheduler = SchedulerLine(
         prefix=queue.prefix,
         queue=queue.name,
@@ -127,10 +127,10 @@ def _read_scheduler(link: RedisConnection, queue: Queue, name: bytes) -> QueueIt
     return QueueItem(scheduler=scheduler, job=next(iter(jobs.values()), None))
 
 
-def _read_settings(link: RedisConnection, difference: Difference) -> QueueItem:
+def _read_settings(conn: RedisConnection, difference: Difference) -> QueueItem:
     key = difference.queue.key
     reply, bull_pauses = execute_pipeline(
-        link, [("HGETALL", key("meta")), ("EXISTS", key("meta-paused"))]
+        conn, [("HGETALL", key("meta")), ("EXISTS", key("meta-paused"))]
     )
     meta = reader.to_fields(reply)
     is_paused = bull_pauses == 1 or "paused" in meta

@@ -48,7 +48,7 @@ def find_held(server: ConnectedServer, sample: Collection[Fingerprint]) -> tuple
 
 def _iter_queues(masters: Masters) -> Iterator[Queue]:
     visited = set[Queue]()
-    for conn in masters.links.values():
+    for conn in masters.conns.values():
         for db in keyspace.list_databases(conn):
             with keyspace.using_database(conn, db):
                 for names in queues.scan_queue_names(conn, db):

@@ -183,7 +183,7 @@ def annotate_search_errors(rest: UndecryptableRange | None) -> Iterator[None]:
         raise
 
 
-def report_recipients(store: Store, tell: Callable[[EncryptionEnabled], None]) -> None:
+def report_recipients(store: Store, notify: Callable[[EncryptionEnabled], None]) -> None:
     """Report the encryption recipients at startup, if keys are configured.
 
     Raises:
@@ -192,7 +192,7 @@ def report_recipients(store: Store, tell: Callable[[EncryptionEnabled], None]) -
     if (encrypted := _as_encrypted_store(store)) is not None:
         recipients = encrypted.select_recipients()
         previous = encrypted.periods()[-1].recipients if encrypted.periods() else ()
-        tell(
+        notify(
             EncryptionEnabled(
                 recipients,
                 tuple(recipient for recipient in previous if recipient not in recipients),

@@ -258,16 +258,16 @@ class StreamBackup:
             if after.started_ms >= since_ms and after.history != before.history
         ]
 
-    def verify(self, tell: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
+    def verify(self, on_progress: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
         """See `Backup.verify`."""
-        return map(_build_verified_point, inventory.verify(self.address, tell))
+        return map(_build_verified_point, inventory.verify(self.address, on_progress))
 
     def deletions(self, since_ms: int, seconds: float) -> DeletionSearchResult:
         """See `Backup.deletions`."""
         deadline = time.monotonic() + seconds
 
         def read(chain: Chain) -> Iterator[StreamSegment]:
-            earlier = sum(stored.place.time_ms <= since_ms for stored in chain.segments)
+            earlier = sum(stored.position.time_ms <= since_ms for stored in chain.segments)
             stream = segments.read_segments(
                 self.store, chain, chain.segments[max(0, earlier - 1) :]
             )
@@ -292,10 +292,10 @@ class StreamBackup:
         return DeletionSearchResult(bulk_deletions, time.monotonic() < deadline, range_end)
 
     def prune(
-        self, days: float, agree: Callable[[ExpiredObjects], None], *, dry_run: bool
+        self, days: float, confirm: Callable[[ExpiredObjects], None], *, dry_run: bool
     ) -> PruneResult:
         """See `Backup.prune`."""
-        expired = run.prune(self.address, days, agree, dry_run=dry_run)
+        expired = run.prune(self.address, days, confirm, dry_run=dry_run)
         loss = expired.held_by
         if loss is None:
             return PruneResult(expired, [])

@@ -124,14 +124,14 @@ class ChainVerification(Struct, frozen=True):
     """The reason the chain could not be verified, such as a missing encryption key."""
 
 
-def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[ChainVerification]:
+def verify(address: str, on_progress: Callable[[int, int], None]) -> Iterator[ChainVerification]:
     """Read every object in a backup and verify its hash and chain continuity.
 
     Corruption that affects the end of a chain is recorded in the store if it is writable.
 
     Args:
         address: The backup location.
-        tell: Called with the number of objects read and the total for the chain.
+        on_progress: Called with the number of objects read and the total for the chain.
 
     Raises:
         UsageError: `usage.store`.
@@ -147,10 +147,10 @@ def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[ChainVeri
             )
             continue
         verifier = _ChainVerifier(store, chain)
-        for place in chain.snapshots:
-            verifier.verify_snapshot(place)
+        for position in chain.snapshots:
+            verifier.verify_snapshot(position)
         for number, stored in enumerate(chain.segments, start=1):
-            tell(number, len(chain.segments))
+            on_progress(number, len(chain.segments))
             verifier.verify_segments(stored)
         is_suspect = verifier.damage or damage.has_damage_record(store, chain.name)
         finding = damage.recheck(store, chain.name) if is_suspect else None
@@ -173,12 +173,12 @@ class _ChainVerifier:
         self.size = 0
         self.damage: list[str] = []
 
-    def verify_snapshot(self, place: StreamPosition) -> None:
+    def verify_snapshot(self, position: StreamPosition) -> None:
         """Read and verify a snapshot."""
         try:
-            record = segments.read_record(self._store, self._chain, place)
-            self._links[place.number] = record.chain_end
-            chunks = segments.read_snapshot(self._store, self._chain, place, record)
+            record = segments.read_record(self._store, self._chain, position)
+            self._links[position.number] = record.chain_end
+            chunks = segments.read_snapshot(self._store, self._chain, position, record)
             self.size += sum(map(len, chunks))
         except ArchiveError as error:
             self._record_damage(error)

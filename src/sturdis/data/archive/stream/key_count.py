@@ -58,7 +58,7 @@ class KeyCountSampler:
         self._run_id = run_id
         self._seconds = seconds
         self._thread = ThreadPoolExecutor(1, "key-count")
-        self._link: RedisConnection | None = None
+        self._conn: RedisConnection | None = None
         self._request: Future[None] | None = None
         self._next = 0.0
         self._keys: int | UnsetType = UNSET
@@ -90,10 +90,10 @@ class KeyCountSampler:
             self._keys = count_keys(info)
 
     def _request_info(self) -> Mapping[str, str]:
-        was_open = self._link is not None
+        was_open = self._conn is not None
         try:
-            self._link = self._link or RedisConnection(self._address)
-            info = client.info(self._link)
+            self._conn = self._conn or RedisConnection(self._address)
+            info = client.info(self._conn)
         except SturdisError:
             self._disconnect()
             return self._request_info() if was_open else {}  # it may have been closed as idle
@@ -102,6 +102,6 @@ class KeyCountSampler:
         return info
 
     def _disconnect(self) -> None:
-        if self._link is not None:
-            self._link.close()
-            self._link = None
+        if self._conn is not None:
+            self._conn.close()
+            self._conn = None

@@ -106,7 +106,7 @@ def _find_unsupported_keys(store: Store, chain: Chain, record: SnapshotRecord) -
     position = chain.snapshots[-1]
     translator = Translator()
     later_segments = [stored for stored in chain.segments if stored.next_number > position.number]
-    stream_bytes = later_segments[-1].place.offset - position.offset if later_segments else 0
+    stream_bytes = later_segments[-1].position.offset - position.offset if later_segments else 0
     if record.size + stream_bytes > MAX_SCAN_BYTES or len(later_segments) > MAX_SCAN_OBJECTS:
         return ()
     snapshot = b"".join(segments.read_snapshot(store, chain, position, record))

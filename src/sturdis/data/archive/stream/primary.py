@@ -117,10 +117,10 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
     def __init__(self, address: Address, stop: Event) -> None:
         self._stop = stop
         self._address = address
-        self._link = RedisConnection(address)
-        info = client.info(self._link)  # Redis 6.2 accepts only one section
+        self._conn = RedisConnection(address)
+        info = client.info(self._conn)  # Redis 6.2 accepts only one section
         self.info = info if isinstance(info, dict) else {}
-        self._socket = self._link.detach()
+        self._socket = self._conn.detach()
         self._unread = b""
         """Leftover bytes received after a line or snapshot."""
         self._disconnect_reason = ""
@@ -130,7 +130,7 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         """Database selected at the end of the snapshot. Set once the snapshot has been read."""
 
     def __exit__(self, *_error: object) -> None:
-        self._link.close()
+        self._conn.close()
 
     def disconnect(self, why: str) -> None:
         """Make the server drop this replica. Safe to call from any thread."""

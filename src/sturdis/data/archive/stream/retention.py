@@ -80,7 +80,7 @@ def find_redundant_snapshots(
     for name in sorted(name for name in names if name.endswith((RECORD_SUFFIX, SNAPSHOT_SUFFIX))):
         if (part := layout.parse(name)) is None or part.chain not in starts:
             continue
-        snapshot = part.stored.place
+        snapshot = part.stored.position
         is_expired = min(loss_times_ms, default=until_ms) < snapshot.time_ms <= until_ms
         if is_expired and snapshot > starts[part.chain] and (part.chain, snapshot) not in needed:
             yield name

@@ -50,7 +50,7 @@ class RestartObserver:
         """Whether this process is writing the backup, rather than waiting to take over."""
         self._on_new_process = on_new_process
         self._store = open_store(address)
-        self._link: RedisConnection | None = None
+        self._conn: RedisConnection | None = None
         last_write_ms = find_last_write_ms(address)
         self.is_current = not last_write_ms
         """Whether the backup is up to date. A new backup always counts as up to date."""
@@ -69,11 +69,11 @@ class RestartObserver:
         """Query the server's identity, and update the timeline."""
         is_current = self.is_current
         try:
-            if self._link is None:
+            if self._conn is None:
                 address = failover.current_address(self.server)
                 self.server = dataclasses.replace(self.server, address=address)
-                self._link = RedisConnection(address)
-            facts = live.read_process_info(self._link)
+                self._conn = RedisConnection(address)
+            facts = live.read_process_info(self._conn)
         except SturdisError:
             facts = None
         if facts is None or not facts.is_ready:
@@ -101,9 +101,9 @@ class RestartObserver:
                 saved = current
 
     def _disconnect(self) -> None:
-        if self._link is not None:
-            self._link.close()
-        self._link = None
+        if self._conn is not None:
+            self._conn.close()
+        self._conn = None
 
 
 def _is_outdated(saved: Timeline, current: Timeline) -> bool:

@@ -33,10 +33,10 @@ KEY_SAMPLE_SIZE = 1_000
 
 
 def read_process_info(
-    link: RedisConnection, *, with_flushes: bool = False
+    conn: RedisConnection, *, with_flushes: bool = False
 ) -> ServerProcessInfo | None:
     """Read details of the server process from INFO, or return None if it has no run ID."""
-    info = client.info(link)
+    info = client.info(conn)
     if isinstance(info, Unavailable) or not info.get("run_id"):
         return None
     loaded = info.get("rdb_last_load_keys_loaded", "")
@@ -54,7 +54,7 @@ def read_process_info(
         loaded_keys=int(loaded) if loaded.isdecimal() else None,
         aof_bytes=replies.get_int_field(info, "aof_base_size"),
         aof_current_bytes=replies.get_int_field(info, "aof_current_size"),
-        flushes=client.count_calls(link, "flushall", "flushdb") if with_flushes else None,
+        flushes=client.count_calls(conn, "flushall", "flushdb") if with_flushes else None,
         evicted_keys=replies.get_int_field(info, "evicted_keys"),
         used_memory=replies.get_effective_memory_usage(info),
         maxmemory=replies.get_int_field(info, "maxmemory"),
@@ -63,29 +63,29 @@ def read_process_info(
 
 def is_loading(server: ConnectedServer) -> bool:
     """Return whether a server is still loading its data."""
-    with server.link() as link:
-        info = client.info(link)
+    with server.link() as conn:
+        info = client.info(conn)
     return not isinstance(info, Unavailable) and info.get("loading") == "1"
 
 
 def is_running(server: ConnectedServer, run_id: str) -> bool:
     """Return whether the server process with this run ID is still responding."""
     try:
-        with server.link() as link:
-            process = read_process_info(link)
+        with server.link() as conn:
+            process = read_process_info(conn)
     except SturdisError:
         return False
     return process is not None and process.run_id == run_id
 
 
-def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
+def sample_contents(conn: RedisConnection, outage: Outage) -> KeySampleSummary:
     """Sample the server's keys for data that predates an outage."""
     since_ms = outage.last_contact.answered_ms - rollbacks.UPTIME_ERROR_MS
     has_older_data = False
     has_older_job = False
     other_key_count = 0
     try:
-        with Masters(link) as masters:
+        with Masters(conn) as masters:
             snapshots, _coverage = discovery.find_queues(masters)
             queues = [snapshot.queue for snapshot in snapshots]
             marks = masters.execute_per_queue(
@@ -93,10 +93,10 @@ def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
             )
         owners = KeyOwnerIndex(queues)
         has_other_keys = not all(snapshot.is_bull for snapshot in snapshots)
-        for db in [None] if link.has_explicit_db else keyspace.list_databases(link):
-            with keyspace.using_database(link, db):
+        for db in [None] if conn.has_explicit_db else keyspace.list_databases(conn):
+            with keyspace.using_database(conn, db):
                 page, size = client.execute_pipeline(
-                    link, [("SCAN", 0, "COUNT", KEY_SAMPLE_SIZE), ("DBSIZE",)]
+                    conn, [("SCAN", 0, "COUNT", KEY_SAMPLE_SIZE), ("DBSIZE",)]
                 )
                 locations = {
                     key: owners.locate(key)
@@ -111,8 +111,8 @@ def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
                 ]
                 has_other_keys |= bool(other_keys)
                 other_key_count += replies.as_int(size) * len(other_keys) // max(1, len(locations))
-                has_older_job |= _has_older_job(link, job_keys, since_ms)
-                has_older_data |= _has_older_key(link, other_keys, since_ms)
+                has_older_job |= _has_older_job(conn, job_keys, since_ms)
+                has_older_data |= _has_older_key(conn, other_keys, since_ms)
     except RefusedError:
         return KeySampleSummary()
     has_restored_jobs = any(exists == 1 for (exists,) in marks.values())
@@ -123,20 +123,20 @@ def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
         has_restored_jobs=has_restored_jobs,
         has_older_job=has_older_job,
         other_keys=other_key_count,
-        deletions=client.count_calls(link, "del", "unlink"),
+        deletions=client.count_calls(conn, "del", "unlink"),
     )
 
 
-def _has_older_job(link: RedisConnection, keys: Sequence[bytes], time_ms: int) -> bool:
-    timestamps = link.call_all([("HGET", key, "timestamp") for key in keys])
+def _has_older_job(conn: RedisConnection, keys: Sequence[bytes], time_ms: int) -> bool:
+    timestamps = conn.call_all([("HGET", key, "timestamp") for key in keys])
     return any(
         isinstance(text, bytes) and text.isdigit() and int(text) < time_ms for text in timestamps
     )
 
 
-def _has_older_key(link: RedisConnection, keys: Sequence[bytes], time_ms: int) -> bool:
+def _has_older_key(conn: RedisConnection, keys: Sequence[bytes], time_ms: int) -> bool:
     """Return whether any key has been idle since before `time_ms`, or has no idle time."""
-    idle_times = link.call_all([("OBJECT", "IDLETIME", key) for key in keys])
+    idle_times = conn.call_all([("OBJECT", "IDLETIME", key) for key in keys])
     age_seconds = (clock.now_ms() - time_ms) / 1000
     existing = (seconds for seconds in idle_times if seconds is not None)
     return any(not isinstance(seconds, int) or seconds > age_seconds for seconds in existing)
@@ -153,12 +153,12 @@ def require_usable(server: ConnectedServer) -> None:
     server.require_one_server("--auto-restore", "remove --auto-restore")
     server.require_master("--auto-restore")
     try:
-        with server.link() as link, scripts.translate_redis_errors(link, "cannot read the queues"):
-            is_identified = read_process_info(link) is not None
-            with Masters(link) as masters:
+        with server.link() as conn, scripts.translate_redis_errors(conn, "cannot read the queues"):
+            is_identified = read_process_info(conn) is not None
+            with Masters(conn) as masters:
                 snapshots, _coverage = discovery.find_queues(masters)
             for queue in [snapshot.queue for snapshot in snapshots] or [PLACEHOLDER_QUEUE]:
-                DestinationQueue(link, queue, release=0, again=False).require_permissions()
+                DestinationQueue(conn, queue, release=0, again=False).require_permissions()
     except TargetError as error:
         if error.code == "target.not_allowed":
             error.what = "--auto-restore needs a Redis user that may write the queues"

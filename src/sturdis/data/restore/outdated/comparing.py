@@ -206,7 +206,7 @@ def _is_scheduled(job: JobLine) -> bool:
 
 
 def compare(
-    backup: Backup, report: RestartReport, link: RedisConnection, request: ComparisonRequest
+    backup: Backup, report: RestartReport, conn: RedisConnection, request: ComparisonRequest
 ) -> RestartReport:
     """Fill a report with the current differences, and store it. The server is only read.
 
@@ -218,7 +218,7 @@ def compare(
         open_queue_set() as before,
         open_queue_set() as loaded,
         open_queue_set() as current,
-        Masters(link) as masters,
+        Masters(conn) as masters,
     ):
         if backup.kind == "stream":
             end = sources.read_from_stream(backup.store, report, request, before.add)
@@ -231,7 +231,7 @@ def compare(
         is_behind = offset is not None and offset < end.offsets.stop
         if offset is not None and offset in end.offsets:
             sources.read_position(AtOffset(offset, end.replication_id), request, loaded.add)
-        export = sources.read_server(link, lambda _jobs: request.checkpoint(), current.add)
+        export = sources.read_server(conn, lambda _jobs: request.checkpoint(), current.add)
         comparison = _Comparison(before, loaded, current, end)
         for queue, settings in current.settings.items():
             request.checkpoint()
@@ -260,20 +260,20 @@ def compare(
             unknown="; ".join(unknown),
         )
     items = {difference.key: comparison.items[difference] for difference in report.differences}
-    report = checking.apply_later_events(link, report)
+    report = checking.apply_later_events(conn, report)
     reports.save(backup.store, report, items)
     return report
 
 
 def _create_judge(
-    link: RedisConnection, settings: QueueLine, end: BackupEnd, report: RestartReport
+    conn: RedisConnection, settings: QueueLine, end: BackupEnd, report: RestartReport
 ) -> QueueJudge:
     queue = get_line_queue(settings)
     last_event = end.last_events.get(queue, "")
-    newest_event = events.read_last_id(link, queue)
-    first_event = events.read_last_id(link, queue, last_event) if last_event else ""
-    later_events = LaterEvents.from_events(events.read(link, queue, "", newest_event), last_event)
-    is_untrimmed = events.has_events(link, queue, first_event)
+    newest_event = events.read_last_id(conn, queue)
+    first_event = events.read_last_id(conn, queue, last_event) if last_event else ""
+    later_events = LaterEvents.from_events(events.read(conn, queue, "", newest_event), last_event)
+    is_untrimmed = events.has_events(conn, queue, first_event)
     return QueueJudge(
         queue=queue,
         events=later_events if is_untrimmed else LaterEvents(),
@@ -286,8 +286,8 @@ def _create_judge(
     )
 
 
-def _read_restored_ids(link: RedisConnection, queue: Queue) -> set[str]:
-    (fields,) = reader.read_keys(link, "hash", [queue.key(to_bytes(history.HISTORY_KEY))])
+def _read_restored_ids(conn: RedisConnection, queue: Queue) -> set[str]:
+    (fields,) = reader.read_keys(conn, "hash", [queue.key(to_bytes(history.HISTORY_KEY))])
     jobs = filter(None, (losses.parse_restore_marker(to_bytes(mark)) for mark in fields[::2]))
     return {name for job, time in jobs for name in (to_text(job), f"{to_text(job)}-{time}")}
 

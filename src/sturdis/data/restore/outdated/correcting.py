@@ -55,7 +55,7 @@ class _Correction(NamedTuple):
 def correct(
     store: Store,
     report: RestartReport,
-    link: RedisConnection,
+    conn: RedisConnection,
     is_selected: Callable[[Difference, QueueItem], bool],
     checkpoint: Callable[[], None] = lambda: None,
 ) -> tuple[RestartReport, Counter[str]]:
@@ -67,17 +67,17 @@ def correct(
         SturdisError: The backup location or the server refuses a read or write.
     """
     replacement_items = reports.load_items(store, report)
-    report = checking.apply_later_events(link, report)
+    report = checking.apply_later_events(conn, report)
     selected = [
         difference
         for difference in report.differences
         if difference.is_correctable and is_selected(difference, replacement_items[difference.key])
     ]
     verdicts: dict[Difference, str] = {}
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         corrections = [
             _prepare(masters, _Correction(difference, current, replacement_items[difference.key]))
-            for difference, current in checking.read_open_items(link, selected).items()
+            for difference, current in checking.read_open_items(conn, selected).items()
             if (not is_in_flow(current.job) if current.job else not difference.is_cancelled)
         ]
         if not corrections:
@@ -98,7 +98,7 @@ def correct(
     remaining = tuple(item for item in report.differences if verdicts.get(item) != "corrected")
     report = replace(report, differences=remaining, corrected=report.corrected + len(applied))
     # Correcting a copy must not close the differences that the backed-up server still has.
-    if checking.is_compared_server(link, report):
+    if checking.is_compared_server(conn, report):
         reports.save(store, report)
         for undone in reports.list_reports(store) if report.kind == "undo" else ():
             if undone.id == report.point:
@@ -158,8 +158,8 @@ def _prepare(masters: Masters, correction: _Correction) -> _Correction:
 
 
 def _is_id_taken(masters: Masters, queue: Queue, job: JobLine) -> bool:
-    with keyspace.using_database(link := masters.get_connection(queue), queue.db or 0):
-        (timestamp,) = execute_pipeline(link, [("HGET", queue.key(job.id), "timestamp")])
+    with keyspace.using_database(conn := masters.get_connection(queue), queue.db or 0):
+        (timestamp,) = execute_pipeline(conn, [("HGET", queue.key(job.id), "timestamp")])
     return timestamp not in (None, to_bytes(job.fields["timestamp"]))
 
 
@@ -203,22 +203,22 @@ def _invert(correction: _Correction, file: str) -> Difference:
 def _apply(masters: Masters, batch: Sequence[_Correction]) -> Sequence[str]:
     difference, _current, replacement = batch[0]
     queue = replace(difference.queue, db=difference.queue.db or 0)
-    with keyspace.using_database(link := masters.get_connection(queue), queue.db):
+    with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
         if difference.kind == "pause":
-            return ["corrected" if _set_pause(link, queue, replacement) else "changed"]
-        history.require_readable(link, queue)
-        major = replacement.major or version_detection.detect_version(link, queue)
+            return ["corrected" if _set_pause(conn, queue, replacement) else "changed"]
+        history.require_readable(conn, queue)
+        major = replacement.major or version_detection.detect_version(conn, queue)
         arguments = map(to_bytes, chain.from_iterable(map(_build_arguments, batch)))
-        destination = DestinationQueue(link, queue, major, again=False)
+        destination = DestinationQueue(conn, queue, major, again=False)
         return decode_strings(destination.run("correct", "write", clock.now_ms(), *arguments))
 
 
-def _set_pause(link: RedisConnection, queue: Queue, replacement: QueueItem) -> bool:
-    major = version_detection.detect_pause_version(link, queue) or DEFAULT_PAUSE_VERSION
+def _set_pause(conn: RedisConnection, queue: Queue, replacement: QueueItem) -> bool:
+    major = version_detection.detect_pause_version(conn, queue) or DEFAULT_PAUSE_VERSION
     if not replacement.settings:
-        return pausing.resume(link, queue, major)
+        return pausing.resume(conn, queue, major)
     note = PauseRecord(log.get_username(), PAUSE_REASON, log.format_current_time())
-    return pausing.pause(link, queue, major, note)
+    return pausing.pause(conn, queue, major, note)
 
 
 def _build_arguments(correction: _Correction) -> list[str]:

@@ -123,14 +123,14 @@ class RestartMonitor:
         if (newest := self.compare()) is None:
             return 0
         backup = open_backup(self._address)
-        with self._lock, self._link(backup) as link, Masters(link) as masters:
+        with self._lock, self._open_connection(backup) as conn, Masters(conn) as masters:
             stored = (report for report in reports.list_reports(backup.store) if report.is_failing)
             report = next((report for report in stored if report.id == newest.id), None)
             if report is None or run_id not in live.read_run_ids(masters):
                 return 0
             is_safe = verdicts.build_automatic_filter(report, may_have_run)
             updated, counts = correcting.correct(
-                backup.store, report, link, is_safe, self._checkpoint
+                backup.store, report, conn, is_safe, self._checkpoint
             )
         if counts["corrected"]:
             self._announce(updated)
@@ -168,14 +168,14 @@ class RestartMonitor:
             raise StoppedError
 
     @contextmanager
-    def _link(self, backup: Backup) -> Iterator[RedisConnection]:
+    def _open_connection(self, backup: Backup) -> Iterator[RedisConnection]:
         server = self._connect()
         # Replication mode backs up all databases, regardless of the one in the URL.
         with (
-            (server.without_db() if backup.kind == "stream" else server).link() as link,
-            scripts.translate_redis_errors(link, "cannot read the queues"),
+            (server.without_db() if backup.kind == "stream" else server).link() as conn,
+            scripts.translate_redis_errors(conn, "cannot read the queues"),
         ):
-            yield link
+            yield conn
 
     def _compare_pending(self, backup: Backup) -> RestartReport | None:
         stored = {report.id: report for report in reports.list_reports(backup.store)}
@@ -190,7 +190,7 @@ class RestartMonitor:
         return newest and stored[newest.id]
 
     def _find_restart(self, backup: Backup) -> RestartReport | None:
-        with self._link(backup) as link, Masters(link) as masters:
+        with self._open_connection(backup) as conn, Masters(conn) as masters:
             infos = live.read_master_info(masters)
             run_ids = live.read_run_ids(masters)
         if all(rollbacks.has_started_empty(i) or rollbacks.has_replayed_aof(i) for i in infos):
@@ -211,8 +211,8 @@ class RestartMonitor:
 
         request = sources.ComparisonRequest(self._address, self._program, self._checkpoint)
         try:
-            with self._link(backup) as link:
-                report = comparing.compare(backup, report, link, request)
+            with self._open_connection(backup) as conn:
+                report = comparing.compare(backup, report, conn, request)
         except SturdisError as error:
             self._failures += 1
             may_recover = isinstance(error, TargetError) or error.code == "archive.store"
@@ -241,8 +241,8 @@ class RestartMonitor:
                         reports.remove(store, report)
                 elif report.differences:
                     seconds = min(seconds, max(RETRY_SECONDS, age_ms / 10_000))
-                    with self._link(backup) as link:
-                        updated = checking.recheck(link, report, is_quick=False)
+                    with self._open_connection(backup) as conn:
+                        updated = checking.recheck(conn, report, is_quick=False)
                     if updated != report and _may_update(backup, report):
                         reports.save(store, updated)
             for undo in reports.list_reports(store, "undo"):

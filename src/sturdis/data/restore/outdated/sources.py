@@ -138,21 +138,21 @@ def read_position(
 
     start_server = make_temp_server_factory(request.address, request.program, check_step)
     last_events = {}
-    with guard.running(), start_server(position) as link:
-        for queue in read_server(link, check_step, add).queues:
-            with keyspace.using_database(link, queue.db):
-                progress = live.read_progress(link, queue)
+    with guard.running(), start_server(position) as conn:
+        for queue in read_server(conn, check_step, add).queues:
+            with keyspace.using_database(conn, queue.db):
+                progress = live.read_progress(conn, queue)
             last_events[replace(queue, db=queue.db or None)] = progress.last_event
     return last_events
 
 
 def read_server(
-    link: RedisConnection, progress: Callable[[int], None], add: LineSink
+    conn: RedisConnection, progress: Callable[[int], None], add: LineSink
 ) -> export_run.QueueExportResult:
     """Export all of a server's queues."""
     with temporary_folder("compare") as folder:
         path = folder / "queues.jsonl"
-        result = export_run.export(link, path, progress=progress, skips_large=True)
+        result = export_run.export(conn, path, progress=progress, skips_large=True)
         add(line for _offset, line in restore_file.iter_queue_lines(path))
     return result
 

@@ -66,15 +66,15 @@ class StreamDeletionFinder:
     """
 
     def __init__(
-        self, address: str, scope: RestoreScope, server: str | None, tell: ProgressCallback
+        self, address: str, scope: RestoreScope, server: str | None, on_progress: ProgressCallback
     ) -> None:
         self._store = open_store(address)
         self._scope = scope
-        self._on_progress = tell
+        self._on_progress = on_progress
         self._restorable, _rest = encryption.find_searchable_chains(
             self._store, segments.load_chains(self._store)
         )
-        self._flush_check = run.make_flush_checker(address, server, tell, scope.queues)
+        self._flush_check = run.make_flush_checker(address, server, on_progress, scope.queues)
         self._damaged: list[ChainGap] = []
 
     def choose(
@@ -124,7 +124,7 @@ class StreamDeletionFinder:
             whole=self._restorable,
             wanted=wanted,
             queues=queues,
-            tell=self._on_progress,
+            on_progress=self._on_progress,
         )
         return [event for _chain, event in matches if self._scope.covers(event.db, event.base)]
 

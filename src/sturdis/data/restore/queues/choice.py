@@ -75,13 +75,13 @@ class ExportDeletionFinder:
     def __init__(
         self,
         store: Store,
-        link: RedisConnection,
+        conn: RedisConnection,
         names: Sequence[Queue],
         scratch: Store,
         sentinels: Sentinels | None = None,
     ) -> None:
         self._store = store
-        self._link = link
+        self._conn = conn
         self._names = names
         self._temp_store = scratch
         self._sentinels = sentinels
@@ -197,7 +197,7 @@ class ExportDeletionFinder:
     def _pairing(self) -> DatabasePairing:
         newest_and_journal = islice(iter_stored_queues(self._store), 2)
         stored = [*filter(self._is_chosen, chain.from_iterable(newest_and_journal))]
-        with Masters(self._link) as masters:
+        with Masters(self._conn) as masters:
             pairing = live.pair_server(
                 masters, self._sentinels, self._newest_export, stored
             ).pairing
@@ -225,7 +225,7 @@ class ExportDeletionFinder:
     @cached_property
     def _recent_findings(self) -> LossFindings:
         """The deletions detected since the newest export."""
-        with Masters(self._link) as masters:
+        with Masters(self._conn) as masters:
             server = live.PairedServer(masters, self._pairing)
             return bulk_deletions.record_since_export(
                 self._store, self._newest_export, server, into=self._temp_store
@@ -359,7 +359,7 @@ class ExportDeletionFinder:
         candidates = list[DeletionCandidate]()
         size = 0
         compared_count = 0
-        with Masters(self._link) as masters:
+        with Masters(self._conn) as masters:
             server = live.PairedServer(masters, self._pairing)
             db = self._pairing.from_db
             for after, before in pairwise(storage.iter_newest_records(self._store, times)):

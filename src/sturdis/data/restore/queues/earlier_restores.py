@@ -43,13 +43,13 @@ class EarlierRestores:
     """
 
     def __init__(
-        self, store: Store, link: RedisConnection, target: str, *, is_read_only: bool
+        self, store: Store, conn: RedisConnection, target: str, *, is_read_only: bool
     ) -> None:
         self._store = store
-        self._link = link
+        self._conn = conn
         self._target = target
         self._is_read_only = is_read_only
-        info = _read_server_info(link)
+        info = _read_server_info(conn)
         self._run_id = info.get("run_id", "")
         self._started_ms = rollbacks.find_start_ms(info, clock.now_ms()) or 0
         self._receipts: list[RestoreReceipt] = []
@@ -78,7 +78,7 @@ class EarlierRestores:
     @cached_property
     def _counters(self) -> ServerCounters:
         # This is read late, since an unrecorded loss takes its baseline from the live server.
-        with Masters(self._link) as masters:
+        with Masters(self._conn) as masters:
             return live.read_counters(masters)
 
     def has_queue(self, queue: Queue) -> bool:
@@ -110,7 +110,7 @@ class EarlierRestores:
 
     def _list_receipts(self, queue: Queue) -> Sequence[tuple[RestoreReceipt, QueueReceipt]]:
         if queue not in self._by_queue:
-            name = _resolve_database(self._link, queue)
+            name = _resolve_database(self._conn, queue)
             self._by_queue[queue] = [
                 (receipt, part)
                 for receipt in self._receipts
@@ -120,7 +120,7 @@ class EarlierRestores:
         return self._by_queue[queue]
 
     def _has_markers(self, receipt: RestoreReceipt, part: QueueReceipt, queue: Queue) -> bool:
-        with Masters(self._link) as masters:
+        with Masters(self._conn) as masters:
             stage = history.read_restore_stage(masters.get_connection(queue), queue, receipt.token)
         # The server may have restarted from a snapshot that was saved during the restore.
         return stage == "ended" or (stage == "begun" and part.jobs is None)
@@ -142,16 +142,16 @@ def recording_restore(
     server: ConnectedServer,
     outcomes: Sequence[QueueRestoreOutcome],
     warn: Callable[[SturdisError], None],
-    link: RedisConnection,
+    conn: RedisConnection,
 ) -> Iterator[None]:
     """Store a receipt before the block writes jobs, and list those jobs in it afterwards.
 
     A backup that cannot be written does not stop the restore. `warn` is called with its error.
     """
-    _record_obliterates(link, outcomes)
+    _record_obliterates(conn, outcomes)
     writer = _ReceiptWriter(store, [outcome for outcome in outcomes if outcome.lost_period])
     try:
-        writer.start(link, get_target_name(server))
+        writer.start(conn, get_target_name(server))
     except ArchiveError as error:
         warn(error)
     try:
@@ -162,9 +162,9 @@ def recording_restore(
             writer.finish(server)
 
 
-def _record_obliterates(link: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
+def _record_obliterates(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
     """Keep the evidence of an unobserved obliterate, which raising the ID counter would erase."""
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         for outcome in outcomes:
             for file in outcome.obliterated_files:
                 master = masters.get_connection(outcome.queue)
@@ -181,17 +181,17 @@ class _ReceiptWriter:
         self._queues_with_token: set[Queue] = set()
         self._receipt: RestoreReceipt | None = None
 
-    def start(self, link: RedisConnection, target: str) -> None:
+    def start(self, conn: RedisConnection, target: str) -> None:
         if not self._outcomes:
             return
-        with Masters(link) as masters:
+        with Masters(conn) as masters:
             for queue in (outcome.queue for outcome in self._outcomes):
                 master = masters.get_connection(queue)
                 if history.record_restore_stage(master, queue, self._token, "begun"):
                     self._queues_with_token.add(queue)
         parts = (
             QueueReceipt(
-                queue=_resolve_database(link, outcome.queue),
+                queue=_resolve_database(conn, outcome.queue),
                 lost_since_ms=outcome.lost_period[0],
                 lost_until_ms=outcome.lost_period[-1],
             )
@@ -201,7 +201,7 @@ class _ReceiptWriter:
             token=self._token,
             time_ms=clock.now_ms(),
             target=target,
-            run_id=_read_server_info(link).get("run_id", ""),
+            run_id=_read_server_info(conn).get("run_id", ""),
             queues=tuple(parts),
         )
         receipts.save(self._store, receipt)
@@ -211,7 +211,7 @@ class _ReceiptWriter:
         if self._receipt is None:
             return
         # After Ctrl-C, the restore's own connection may have unread replies.
-        with server.link() as link, Masters(link) as masters:
+        with server.link() as conn, Masters(conn) as masters:
             parts = [
                 replace(part, jobs=self._end_queue(masters.get_connection(outcome.queue), outcome))
                 for part, outcome in zip(self._receipt.queues, self._outcomes, strict=True)
@@ -220,24 +220,24 @@ class _ReceiptWriter:
         receipts.remove_oldest(self._store)
 
     def _end_queue(
-        self, link: RedisConnection, outcome: QueueRestoreOutcome
+        self, conn: RedisConnection, outcome: QueueRestoreOutcome
     ) -> frozenset[str] | None:
         """Return the jobs that were written, or None if the server has lost their markers."""
         queue = outcome.queue
-        marked = (job for file in outcome.files for job in _iter_marked_jobs(link, queue, file))
+        marked = (job for file in outcome.files for job in _iter_marked_jobs(conn, queue, file))
         jobs = frozenset(receipts.digest_job(*job) for job in marked)
-        has_token = history.read_restore_stage(link, queue, self._token) is not None
+        has_token = history.read_restore_stage(conn, queue, self._token) is not None
         if has_token:
-            history.record_restore_stage(link, queue, self._token, "ended")
+            history.record_restore_stage(conn, queue, self._token, "ended")
         return jobs if has_token or queue not in self._queues_with_token else None
 
 
 def _iter_marked_jobs(
-    link: RedisConnection, queue: Queue, file: str
+    conn: RedisConnection, queue: Queue, file: str
 ) -> Iterator[tuple[bytes, int]]:
     """Return the ID and timestamp of each job that the server has restored from a file."""
-    with keyspace.using_database(link, queue.db):
-        fields = history.read_restore_markers(link, queue, file)
+    with keyspace.using_database(conn, queue.db):
+        fields = history.read_restore_markers(conn, queue, file)
     return RestoreMarkers().read(fields.items())
 
 
@@ -249,11 +249,11 @@ def could_have_started(job: JobLine, now_ms: int) -> bool:
     return rules.could_start_by(job, now_ms + rules.MAX_CLOCK_SKEW_MS)
 
 
-def _resolve_database(link: RedisConnection, queue: Queue) -> Queue:
-    db = link.db if queue.db is None else queue.db
+def _resolve_database(conn: RedisConnection, queue: Queue) -> Queue:
+    db = conn.db if queue.db is None else queue.db
     return Queue(queue.prefix, queue.name, db or None)
 
 
-def _read_server_info(link: RedisConnection) -> Mapping[str, str]:
-    info = client.info(link, "server")
+def _read_server_info(conn: RedisConnection) -> Mapping[str, str]:
+    info = client.info(conn, "server")
     return info if isinstance(info, dict) else {}

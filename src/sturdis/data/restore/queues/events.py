@@ -90,22 +90,22 @@ class QueueEventLog:
         exported: Its state in the export.
     """
 
-    def __init__(self, link: RedisConnection, queue: Queue, exported: ExportQueueState) -> None:
-        progress = live.read_progress(link, queue)
+    def __init__(self, conn: RedisConnection, queue: Queue, exported: ExportQueueState) -> None:
+        progress = live.read_progress(conn, queue)
         self.was_deleted = retention.was_deleted(exported.progress, progress)
         self.last_id = progress.last_id
         self._was_cleaned = False
         job_changes = []
         # A recreated queue reuses IDs, so only `added` events distinguish new jobs from old ones.
         if progress.last_event and (progress.is_untrimmed or not self.was_deleted):
-            new_events = streams.read(link, queue, exported.before.last_event, progress.last_event)
+            new_events = streams.read(conn, queue, exported.before.last_event, progress.last_event)
             job_changes = changes.merge_events(map(self._track_clean_event, new_events))
         self._last, self._reused = changes.get_existing_job_changes(
             job_changes, exported.progress.last_event
         )
         ends = (exported.before.last_event, exported.progress.last_event)
         # Check this last, because the stream can be trimmed concurrently.
-        is_complete = streams.has_events(link, queue, *ends)
+        is_complete = streams.has_events(conn, queue, *ends)
         self.covers_restores = is_complete or progress.is_untrimmed
         """Whether the stream has all events since the exported jobs were first restored."""
         self.evidence = EventCoverage(is_complete, self._was_cleaned, clock.now_ms())

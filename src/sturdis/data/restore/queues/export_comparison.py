@@ -47,9 +47,9 @@ SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"
 """Stores the status of jobs that need special handling, keyed by file offset."""
 
 
-def get_destination_queue(link: RedisConnection, queue: Queue) -> Queue:
+def get_destination_queue(conn: RedisConnection, queue: Queue) -> Queue:
     """Return the queue to restore to, in its original database unless the URL sets one."""
-    return queue if link.address.explicit_db is None else Queue(queue.prefix, queue.name)
+    return queue if conn.address.explicit_db is None else Queue(queue.prefix, queue.name)
 
 
 class PartComparison:
@@ -164,9 +164,9 @@ class PartComparison:
         for name, exported in self._exported_queues.items():
             outcome = self._outcomes[name]
             with keyspace.using_database(
-                link := self._masters.get_connection(outcome.queue), outcome.queue.db
+                conn := self._masters.get_connection(outcome.queue), outcome.queue.db
             ):
-                queue_events = QueueEventLog(link, outcome.queue, exported)
+                queue_events = QueueEventLog(conn, outcome.queue, exported)
             self._events[name] = queue_events
             if name not in self._restored:
                 continue
@@ -188,9 +188,9 @@ class PartComparison:
             member = to_bytes(scheduler)
             due_ms = line.due_ms
             with keyspace.using_database(
-                link := self._masters.get_connection(outcome.queue), outcome.queue.db
+                conn := self._masters.get_connection(outcome.queue), outcome.queue.db
             ):
-                (score,) = stuck.read_due_times(link, outcome.queue, [line])
+                (score,) = stuck.read_due_times(conn, outcome.queue, [line])
             if score is not None:
                 # The scheduler still exists, and only needs the saved job if it has not advanced.
                 is_needed = score == due_ms
@@ -226,8 +226,8 @@ class PartComparison:
             if deletion and deletion.kind in SERVER_WIDE_KINDS and line.is_paused:
                 # Only after a rollback does the queue have events from before the loss.
                 lost_ms = deletion.noticed_ms if deletion.kind == "rollback" else 0
-                link = self._masters.get_connection(outcome.queue)
-                line = pauses.enforce_lost_pause(link, outcome.queue, line, lost_ms)
+                conn = self._masters.get_connection(outcome.queue)
+                line = pauses.enforce_lost_pause(conn, outcome.queue, line, lost_ms)
                 outcome.files.add(line.file)
             # `queues resume --restored` must not resume a queue that was paused before the loss.
             if self._options.pause or not line.must_pause:
@@ -392,8 +392,8 @@ class PartComparison:
             return False
         if name not in self._requeued:
             queue = self._outcomes[name].queue
-            link = self._masters.get_connection(queue)
-            self._requeued[name] = history.read_requeued_jobs(link, queue, deletion.noticed_ms)
+            conn = self._masters.get_connection(queue)
+            self._requeued[name] = history.read_requeued_jobs(conn, queue, deletion.noticed_ms)
         return (job.id, job.fields["timestamp"]) in self._requeued[name]
 
     def _evaluate_deleted_job(

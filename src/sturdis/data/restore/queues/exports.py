@@ -39,7 +39,7 @@ logger = Logger(__name__)
 def export_lost_jobs(
     store: Store,
     parts: Sequence[ExportPart],
-    link: RedisConnection,
+    conn: RedisConnection,
     path: Path,
     options: QueueRestoreOptions,
     *,
@@ -60,7 +60,7 @@ def export_lost_jobs(
         earlier.load(min(part.base_ms for part in parts))
     with (
         temporary_folder("undo") as folder,
-        Masters(link) as masters,
+        Masters(conn) as masters,
         temporary_database(SeenJobs.SCHEMA) as db,
     ):
         newer = SeenJobs(db)

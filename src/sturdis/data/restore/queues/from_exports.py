@@ -55,7 +55,7 @@ class ExportsSource:
         return replace(request, sentinels=server.sentinels if server else None)
 
     def look_up(
-        self, typed: Sequence[str], program: str | None, tell: ProgressCallback
+        self, typed: Sequence[str], program: str | None, on_progress: ProgressCallback
     ) -> list[Queue]:
         """See `LostJobSource.look_up`."""
         export_times = choice.require_listing(self.store).times
@@ -69,24 +69,24 @@ class ExportsSource:
     def find(
         self,
         request: QueueRestoreRequest,
-        link: RedisConnection | None,
+        conn: RedisConnection | None,
         path: Path,
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
     ) -> SearchResult:
         """See `LostJobSource.find`."""
-        if link is None:
+        if conn is None:
             raise ValueError("exports are compared with a live server")
         store = self.store
         unopened = get_unsearched_range(
             encryption.find_undecryptable_range(store, storage.list_objects(store).times),
             request.wanted,
         )
-        earlier = EarlierRestores(store, link, request.target, is_read_only=request.is_read_only)
+        earlier = EarlierRestores(store, conn, request.target, is_read_only=request.is_read_only)
         with temporary_folder("accidents") as folder:
             temp_store = FolderStore(str(folder))
             chooser = choice.ExportDeletionFinder(
                 store=store,
-                link=link,
+                conn=conn,
                 names=request.queues,
                 scratch=temp_store,
                 sentinels=request.sentinels,
@@ -99,7 +99,7 @@ class ExportsSource:
             outcomes = exports.export_lost_jobs(
                 store,
                 selection.parts,
-                link,
+                conn,
                 path=path,
                 options=request.options,
                 earlier=earlier if request.target else None,

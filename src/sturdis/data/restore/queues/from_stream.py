@@ -68,8 +68,8 @@ class StreamSource:
             server.require_one_server(
                 "restore --queue", "pass the single server that was backed up"
             )
-            with server.link() as link:
-                request = replace(request, is_current=wait_for_archiver(self.store, link, warn))
+            with server.link() as conn:
+                request = replace(request, is_current=wait_for_archiver(self.store, conn, warn))
         chains = segments.load_chains(self.store)
         points.reject_time_of_day(self.store, chains, moment)
         if isinstance(request.wanted, AtTime | AtOffset):
@@ -80,7 +80,7 @@ class StreamSource:
         return request
 
     def look_up(
-        self, typed: Sequence[str], program: str | None, tell: ProgressCallback
+        self, typed: Sequence[str], program: str | None, on_progress: ProgressCallback
     ) -> list[Queue]:
         """See `LostJobSource.look_up`."""
         restorable, unopened = encryption.find_searchable_chains(
@@ -90,7 +90,7 @@ class StreamSource:
             raise no_snapshot_error()
         start_ms = min(chain.snapshots[0].time_ms for chain in restorable)
         queue_batches = stream.iter_stored_queues(
-            self.address, [*map(parse_queue_name, typed)], program, tell
+            self.address, [*map(parse_queue_name, typed)], program, on_progress
         )
         with encryption.annotate_search_errors(unopened):
             return names.resolve_queue_names(
@@ -100,20 +100,20 @@ class StreamSource:
     def find(
         self,
         request: QueueRestoreRequest,
-        link: RedisConnection | None,
+        conn: RedisConnection | None,
         path: Path,
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
     ) -> SearchResult:
         """See `LostJobSource.find`."""
         # The stream does not list its databases, so they are never remapped.
         db = pair_databases(
-            ServerIdentity(), set(), ServerIdentity(db=link.address.explicit_db if link else None)
+            ServerIdentity(), set(), ServerIdentity(db=conn.address.explicit_db if conn else None)
         ).from_db
         queues = [
             queue if db is None else Queue(queue.prefix, queue.name, db) for queue in request.queues
         ]
         store = self.store
-        unarchived_server = None if request.is_current else link
+        unarchived_server = None if request.is_current else conn
         chains = segments.load_chains(store)
         restorable, unopened = encryption.find_searchable_chains(store, chains)
 
@@ -136,7 +136,11 @@ class StreamSource:
                 again=request.options.again,
             )
             return stream.export_lost_jobs(
-                request=undo_request, path=path, tell=tell, live=unarchived_server, target=link
+                request=undo_request,
+                path=path,
+                on_progress=on_progress,
+                live=unarchived_server,
+                target=conn,
             )
 
         result = None
@@ -161,13 +165,13 @@ class StreamSource:
                 result = search_since(AtOffset(end.offset, end.history), only=True)
             if not (result and result.events):
                 chooser = bulk_deletions.StreamDeletionFinder(
-                    request.store, RestoreScope(queues, db), request.server, tell
+                    request.store, RestoreScope(queues, db), request.server, on_progress
                 )
                 with encryption.annotate_search_errors(unopened):
                     deletion, earlier_events = chooser.choose(requested)
                 result = search_since(AtOffset(deletion.offset, deletion.history), only=True)
-        if link and any(outcome.needs_pause(request.options) for outcome in result.outcomes):
-            with Masters(link) as masters:
+        if conn and any(outcome.needs_pause(request.options) for outcome in result.outcomes):
+            with Masters(conn) as masters:
                 for outcome in result.outcomes:
                     pauses.plan_pause(masters, outcome, request.options)
         other_deletions = [*map(UnrestoredDeletion.from_event, earlier_events), *result.others]
@@ -243,9 +247,9 @@ class StreamSource:
         }
 
 
-def wait_for_archiver(store: Store, link: RedisConnection, warn: Callable[[str], None]) -> bool:
+def wait_for_archiver(store: Store, conn: RedisConnection, warn: Callable[[str], None]) -> bool:
     """Wait for the backup to catch up with the server, or warn and return False."""
-    status = check_status(store, link)
+    status = check_status(store, conn)
     if status.behind != 0:
         reason = status.faults[0].message if status.faults else status.problems[0]
         warn(

@@ -190,7 +190,7 @@ class QueueReplayState:
         self,
         lines: Callable[[], Iterable[tuple[int, QueueRecord]]],
         time_ms: int,
-        done: Collection[bytes],
+        finished_ids: Collection[bytes],
         *,
         went_back: bool,
         untraced: UntracedJobs | None = None,
@@ -200,7 +200,7 @@ class QueueReplayState:
         Args:
             lines: Returns the lines of that export.
             time_ms: When the gap began.
-            done: The jobs known to have finished or been removed during the gap.
+            finished_ids: The jobs known to have finished or been removed during the gap.
             went_back: Whether the queue is known to have been rolled back. If not, missing
                 jobs may have finished or been removed during the gap.
             untraced: The jobs that may have run without any record.
@@ -215,7 +215,7 @@ class QueueReplayState:
         missing_jobs = [
             job for job in old_jobs.values() if not _is_same_job(job, self.jobs.get(job.id))
         ]
-        missing_jobs = [job for job in missing_jobs if job.id not in done]
+        missing_jobs = [job for job in missing_jobs if job.id not in finished_ids]
         fate: LossStatus = "lost" if went_back or self._undo_removals else "vanished"
 
         for job in self._exclude_rescheduled(missing_jobs, old_schedulers):
@@ -266,11 +266,11 @@ class QueueReplayState:
             return False
         return job.timestamp == to_bytes(line.fields["timestamp"])
 
-    def is_id_reused(self, line: QueueRecord, done: Collection[bytes]) -> bool:
-        """Return whether the counter gave a later export's job the ID of a job not in `done`."""
+    def is_id_reused(self, line: QueueRecord, finished_ids: Collection[bytes]) -> bool:
+        """Return whether the counter gave a later export's job the ID of an unfinished job."""
         if not isinstance(line, JobLine) or (job := self.jobs.get(to_bytes(line.id))) is None:
             return False
-        if not job.has_generated_id or job.id in done or self.has_job(line):
+        if not job.has_generated_id or job.id in finished_ids or self.has_job(line):
             return False
         return identity.is_generated(job.id, line.fields.get("opts"))
 

@@ -217,11 +217,11 @@ class LostJobs:
             if line.state != "waiting":
                 return line
         state = "waiting" if loss.is_stranded else loss.job.state
-        place = predecessors.get(id(loss), to_text(loss.job.score))
+        position = predecessors.get(id(loss), to_text(loss.job.score))
         is_paused = "paused" in self.history.lost_settings
         if state == "waiting" and is_paused and self.history.has_paused_list:
             state = "paused"
-        line = replace(line, state=state, place=place, is_untraced=loss.is_untraced)
+        line = replace(line, state=state, place=position, is_untraced=loss.is_untraced)
         return rules.prepare_for_restore(line, self.decide_outcome(loss), loss.time_ms)
 
 

@@ -90,7 +90,10 @@ class MissingJobsReport(Struct, frozen=True):
 
 
 def search(
-    request: MissingRequest, live: RedisConnection | None, path: Path | None, tell: ProgressCallback
+    request: MissingRequest,
+    live: RedisConnection | None,
+    path: Path | None,
+    on_progress: ProgressCallback,
 ) -> MissingJobsReport:
     """Report the jobs and schedulers that a server has lost, oldest loss first.
 
@@ -98,7 +101,7 @@ def search(
         request: The backup location and period to search.
         live: The live server. If given, jobs that exist on it are excluded.
         path: A new export file for restorable jobs. Not created if there are none.
-        tell: Progress callback.
+        on_progress: Progress callback.
 
     Raises:
         UsageError: `usage.store`.
@@ -124,7 +127,7 @@ def search(
         store=request.store, since=since, queues=(), policy=request.policy, server=request.server
     )
     with temporary_folder("missing") as folder:
-        replay = stream.LostJobSearch(undo_request, folder, tell)
+        replay = stream.LostJobSearch(undo_request, folder, on_progress)
         lost = replay.find_losses(positions={loss.position for loss in deletions}, target=live)
         saved_count = None
         if path and not all(jobs.is_empty for jobs in lost):

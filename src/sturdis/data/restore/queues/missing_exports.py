@@ -58,7 +58,7 @@ def search(
     ):
         chooser = ExportDeletionFinder(
             store=store,
-            link=conn,
+            conn=conn,
             names=(),
             scratch=FolderStore(str(folder / "new")),
             sentinels=server.sentinels,
@@ -68,7 +68,7 @@ def search(
         outcomes = exports.export_lost_jobs(
             store,
             parts=parts[::-1],
-            link=conn,
+            conn=conn,
             path=lost_path,
             options=QueueRestoreOptions(request.policy),
         )

@@ -53,10 +53,10 @@ def plan_pause(
     if not outcome.needs_pause(options):
         return
     queue = outcome.queue
-    with keyspace.using_database(link := masters.get_connection(queue), queue.db):
-        snapshots = queues.snapshot_queues(link, [queue])
+    with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
+        snapshots = queues.snapshot_queues(conn, [queue])
         live_major = (
-            version_detection.detect_pause_version(link, queue)
+            version_detection.detect_pause_version(conn, queue)
             if snapshots and snapshots[0].major
             else 0
         )
@@ -89,12 +89,12 @@ def exempt_n8n(
             return
 
 
-def pause_queues(link: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
+def pause_queues(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
     """Pause the queues marked for pausing, even if they no longer exist.
 
     Raises the same errors as `pausing.pause`.
     """
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         for outcome in outcomes:
             if outcome.pause_as:
                 note = PauseRecord(
@@ -109,7 +109,7 @@ def pause_queues(link: RedisConnection, outcomes: Sequence[QueueRestoreOutcome])
 
 
 def enforce_lost_pause(
-    link: RedisConnection, queue: Queue, line: QueueLine, lost_ms: int
+    conn: RedisConnection, queue: Queue, line: QueueLine, lost_ms: int
 ) -> QueueLine:
     """Mark a queue to be paused again on restore if its paused state was lost.
 
@@ -118,16 +118,16 @@ def enforce_lost_pause(
     """
     if not line.is_paused:
         return line
-    with keyspace.using_database(link, queue.db):
+    with keyspace.using_database(conn, queue.db):
         # An earlier restore already paused the queue, so it was resumed deliberately.
-        if history.is_file_restored(link, queue, line.file):
+        if history.is_file_restored(conn, queue, line.file):
             return line
         # A restart is only noticed later, and the queue can be resumed before that.
-        info = client.info(link, "server")
+        info = client.info(conn, "server")
         started_ms = rollbacks.find_start_ms(info, clock.now_ms()) if isinstance(info, dict) else 0
         if started_ms and lost_ms - started_ms < MAX_NOTICE_DELAY_MS:
             lost_ms = min(lost_ms, started_ms - rollbacks.UPTIME_ERROR_MS)
-        later_events = events.read(link, queue, f"{lost_ms}-0", events.read_last_id(link, queue))
+        later_events = events.read(conn, queue, f"{lost_ms}-0", events.read_last_id(conn, queue))
         kinds = [event.kind for event in later_events if event.kind in ("paused", "resumed")]
     was_resumed = kinds[-1:] == ["resumed"]
     return replace(line, is_paused=not was_resumed, must_pause=not was_resumed)

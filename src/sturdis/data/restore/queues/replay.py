@@ -79,7 +79,7 @@ class _GapComparison:
     could_run_unseen: bool = False
     """Whether workers could run jobs during the gap, and no events show which."""
     orphans: Collection[bytes] = ()
-    done: Collection[bytes] = ()
+    finished_ids: Collection[bytes] = ()
     export_before: int | None = None
     export_after: int | None = None
 
@@ -227,29 +227,29 @@ class StreamReplay:
         Only one temporary server runs at a time, since each holds all the queues in memory.
         """
         comparisons = {}
-        with self._start_temp_server(end) as link:
-            for queue in self._find_queues(link, discover_queues=not self._scope.queues):
-                with keyspace.using_database(link, queue.db):
-                    progress = live.read_progress(link, queue)
+        with self._start_temp_server(end) as conn:
+            for queue in self._find_queues(conn, discover_queues=not self._scope.queues):
+                with keyspace.using_database(conn, queue.db):
+                    progress = live.read_progress(conn, queue)
                 went_back = queue in hit or (went_back_whole and not progress.last_event)
                 comparisons[queue] = _GapComparison(
-                    progress, went_back or None, _has_restore_marks(link, queue)
+                    progress, went_back or None, _has_restore_marks(conn, queue)
                 )
                 comparisons[queue].orphans = orphans.get(queue, ())
                 # Export now, since an unused export is cheaper than reloading the chain.
                 if went_back or went_back_whole:
-                    comparisons[queue].export_before = self._load(link, queue)
+                    comparisons[queue].export_before = self._load(conn, queue)
         if not comparisons:
             return False
         with (
             self._start_temp_server(start)
             if isinstance(start, AtOffset)
-            else nullcontext(start) as link
+            else nullcontext(start) as conn
         ):
-            self._read_after_gap(link, comparisons)
+            self._read_after_gap(conn, comparisons)
             for queue, comparison in comparisons.items() if is_unobserved else ():
-                with keyspace.using_database(link, queue.db or 0):
-                    has_events = events.has_events(link, queue, comparison.progress.last_event)
+                with keyspace.using_database(conn, queue.db or 0):
+                    has_events = events.has_events(conn, queue, comparison.progress.last_event)
                 # A rollback to before a restore keeps the last event, since a restore adds none.
                 comparison.could_run_unseen = not has_events or bool(comparison.orphans)
 
@@ -261,9 +261,9 @@ class StreamReplay:
         if unloaded := [
             queue for queue in possibly_affected if possibly_affected[queue].export_before is None
         ]:
-            with self._start_temp_server(end) as link:
+            with self._start_temp_server(end) as conn:
                 for queue in unloaded:
-                    possibly_affected[queue].export_before = self._load(link, queue)
+                    possibly_affected[queue].export_before = self._load(conn, queue)
         has_lost = False
         for queue, comparison in possibly_affected.items():
             self._exclude_loaded(queue, comparison, find_new_keys)
@@ -286,28 +286,28 @@ class StreamReplay:
             return (queue.db or 0, queue.key(suffix)) not in new_keys
 
         history.forget_loaded(is_loaded)
-        comparison.done = {*filter(is_loaded, history.jobs)}
+        comparison.finished_ids = {*filter(is_loaded, history.jobs)}
 
     def _read_after_gap(
-        self, link: RedisConnection, comparisons: Mapping[Queue, _GapComparison]
+        self, conn: RedisConnection, comparisons: Mapping[Queue, _GapComparison]
     ) -> None:
-        existing = set(self._find_queues(link, discover_queues=False))
+        existing = set(self._find_queues(conn, discover_queues=False))
         for queue, comparison in comparisons.items():
             comparison.went_back = comparison.went_back or _was_rolled_back(
-                link, queue, comparison.progress
+                conn, queue, comparison.progress
             )
             if comparison.is_intact:
                 continue
             # Order matters: a job that runs concurrently on a live server must appear in its
             # events.
             if queue in existing:
-                comparison.export_after = self._export(link, queue)
-                comparison.is_untraced = _has_incomplete_events(link, queue, comparison.progress)
+                comparison.export_after = self._export(conn, queue)
+                comparison.is_untraced = _has_incomplete_events(conn, queue, comparison.progress)
                 comparison.may_lack_only_events = _may_lack_only_events(
-                    link, queue, comparison.progress
+                    conn, queue, comparison.progress
                 )
-                comparison.has_marks |= _has_restore_marks(link, queue)
-            comparison.done = _find_finished_since(link, queue, comparison.progress)
+                comparison.has_marks |= _has_restore_marks(conn, queue)
+            comparison.finished_ids = _find_finished_since(conn, queue, comparison.progress)
 
     def _resume(
         self, history: QueueReplayState, comparison: _GapComparison, period_ms: range
@@ -319,7 +319,7 @@ class StreamReplay:
             comparison.is_untraced |= any(history.has_job(line) for _reference, line in lines())
         # A generated ID can only be reused if the counter went backward.
         went_back = comparison.went_back or any(
-            history.is_id_reused(line, comparison.done) for _reference, line in lines()
+            history.is_id_reused(line, comparison.finished_ids) for _reference, line in lines()
         )
         untraced = UntracedJobs()
         if went_back and comparison.is_untraced:
@@ -332,10 +332,10 @@ class StreamReplay:
         if comparison.could_run_unseen:
             before = (line for _reference, line in self._iter_lines(comparison.export_before))
             untraced.runnable_in_gap = find_runnable_jobs(before, period_ms.stop)
-        done = {*comparison.done, *(() if self._undo_removals else untraced.kept)}
+        finished_ids = {*comparison.finished_ids, *(() if self._undo_removals else untraced.kept)}
         unqueued = [job for name in comparison.orphans if (job := history.jobs.get(name))]
         has_lost = history.resume(
-            lines, period_ms.start, done, went_back=went_back, untraced=untraced
+            lines, period_ms.start, finished_ids, went_back=went_back, untraced=untraced
         )
         has_lost |= history.record_unqueued_jobs(
             unqueued, period_ms.start, untraced.runnable_in_gap
@@ -372,32 +372,32 @@ class StreamReplay:
             self.histories[queue] = QueueReplayState(undo_removals=self._undo_removals)
         return self.histories[queue]
 
-    def _find_queues(self, link: RedisConnection, *, discover_queues: bool) -> list[Queue]:
+    def _find_queues(self, conn: RedisConnection, *, discover_queues: bool) -> list[Queue]:
         """Return the tracked queues that exist on a server."""
         if discover_queues:
-            self._add_bases(queue.base_bytes for queue in list_all_queues(link))
+            self._add_bases(queue.base_bytes for queue in list_all_queues(conn))
         existing: list[Queue] = []
-        for db in _list_databases(link):
+        for db in _list_databases(conn):
             names = filter(
                 None,
                 (queue_from_base(base, db or None, any_bytes=True) for base in sorted(self._bases)),
             )
-            with keyspace.using_database(link, db):
+            with keyspace.using_database(conn, db):
                 in_scope = [queue for queue in names if self._scope.covers(db, queue.base_bytes)]
-                existing += (snapshot.queue for snapshot in queues.snapshot_queues(link, in_scope))
+                existing += (snapshot.queue for snapshot in queues.snapshot_queues(conn, in_scope))
         return existing
 
     def _reset_histories(self, position: AtOffset, *, discover_queues: bool) -> None:
         """Reset every queue's history to its state at the given position."""
         previous_jobs = {queue: history.jobs for queue, history in self.histories.items()}
         open_losses = [loss for loss in self._iter_losses() if loss.fate == "lost"]
-        with self._start_temp_server(position) as link:
-            existing = self._find_queues(link, discover_queues=discover_queues)
+        with self._start_temp_server(position) as conn:
+            existing = self._find_queues(conn, discover_queues=discover_queues)
             for queue in self.histories.keys() - existing:
                 self.histories[queue].load_export(())
                 self.histories[queue].track_unexportable((), is_loss=False)
             for queue in existing:
-                self._load(link, queue)
+                self._load(conn, queue)
         if self._swapped_at:
             for queue, jobs in previous_jobs.items():
                 self.histories[queue].reopen_losses(jobs)
@@ -408,24 +408,24 @@ class StreamReplay:
     def _iter_losses(self) -> Iterator[DeletedJob]:
         return (loss for history in self.histories.values() for loss in history.losses)
 
-    def _load(self, link: RedisConnection, queue: Queue) -> int:
+    def _load(self, conn: RedisConnection, queue: Queue) -> int:
         """Load a queue's initial state from a server and return the export file number."""
         history = self.histories.setdefault(
             queue, QueueReplayState(undo_removals=self._undo_removals)
         )
-        number = self._export(link, queue)
+        number = self._export(conn, queue)
         history.load_export(self._iter_lines(number))
         history.track_unexportable(self._unwritable[number], is_loss=False)
         # If the restore needs the BullMQ version and it is unknown, the restore reports that.
-        with keyspace.using_database(link, queue.db), suppress(UsageError):
-            history.major = version_detection.detect_version(link, queue) or history.major
+        with keyspace.using_database(conn, queue.db), suppress(UsageError):
+            history.major = version_detection.detect_version(conn, queue) or history.major
         return number
 
-    def _export(self, link: RedisConnection, queue: Queue) -> int:
+    def _export(self, conn: RedisConnection, queue: Queue) -> int:
         """Export a queue and return the file number."""
         self._export_count += 1
         path = self._get_export_path(self._export_count)
-        exported = export_run.export(link, path, [replace(queue, db=queue.db or 0)])
+        exported = export_run.export(conn, path, [replace(queue, db=queue.db or 0)])
         self._unwritable[self._export_count] = set().union(*exported.tally.unwritable.values())
         return self._export_count
 
@@ -438,17 +438,17 @@ class StreamReplay:
         return self._folder / f"{number}.jsonl"
 
 
-def list_all_queues(link: RedisConnection) -> list[Queue]:
+def list_all_queues(conn: RedisConnection) -> list[Queue]:
     """Return all queues on a temporary server."""
-    with Masters(link, one_node=True) as masters:
+    with Masters(conn, one_node=True) as masters:
         snapshots, _coverage = discovery.find_queues(masters)
     return [snapshot.queue for snapshot in snapshots]
 
 
-def _list_databases(link: RedisConnection) -> list[int]:
+def _list_databases(conn: RedisConnection) -> list[int]:
     """Return non-empty databases, excluding `restore --replace` staging databases."""
-    staging = find_staging_databases(link)
-    nonempty_dbs = (link.db if db is None else db for db in keyspace.list_databases(link))
+    staging = find_staging_databases(conn)
+    nonempty_dbs = (conn.db if db is None else db for db in keyspace.list_databases(conn))
     return [db for db in nonempty_dbs if db not in staging]
 
 
@@ -463,17 +463,17 @@ def _is_selected_deletion(
     )
 
 
-def _was_rolled_back(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool | None:
+def _was_rolled_back(conn: RedisConnection, queue: Queue, before: QueueCounters) -> bool | None:
     """Return whether a queue was rolled back or deleted since `before`, or None if unknown.
 
     If the stream still has the last event of `before`, the queue continued from there, and its
     missing jobs were finished or removed in the meantime.
     """
     last = before.last_event
-    with keyspace.using_database(link, queue.db or 0):
-        if events.has_events(link, queue, last):
+    with keyspace.using_database(conn, queue.db or 0):
+        if events.has_events(conn, queue, last):
             return False
-        current = live.read_progress(link, queue)
+        current = live.read_progress(conn, queue)
     is_emptied = current.last_event and not current.first_event  # e.g. by trimEvents(0)
     is_event_missing = (
         last and not is_emptied and event_order(current.first_event) <= event_order(last)
@@ -481,46 +481,46 @@ def _was_rolled_back(link: RedisConnection, queue: Queue, before: QueueCounters)
     return True if is_event_missing or retention.was_deleted(before, current) else None
 
 
-def _may_lack_only_events(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
+def _may_lack_only_events(conn: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
     """Return whether a queue has kept its ID counter, but its events stream is gone or new."""
-    with keyspace.using_database(link, queue.db or 0):
-        current = live.read_progress(link, queue)
+    with keyspace.using_database(conn, queue.db or 0):
+        current = live.read_progress(conn, queue)
     is_new = event_order(current.first_event) > event_order(before.last_event)
     is_deleted = bool(before.last_event) and (is_new or not current.last_event)
     return is_deleted and current.last_id >= before.last_id
 
 
-def _has_incomplete_events(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
+def _has_incomplete_events(conn: RedisConnection, queue: Queue, before: QueueCounters) -> bool:
     """Return whether a queue had no events before a gap, or later events were trimmed."""
     if not before.last_event:
         return True
-    with keyspace.using_database(link, queue.db or 0):
-        current = live.read_progress(link, queue)
+    with keyspace.using_database(conn, queue.db or 0):
+        current = live.read_progress(conn, queue)
     is_trimmed = current.events_added is not None and not current.is_untrimmed
     return is_trimmed and event_order(current.first_event) > event_order(before.last_event)
 
 
-def _has_restore_marks(link: RedisConnection, queue: Queue) -> bool:
-    with keyspace.using_database(link, queue.db or 0):
-        return execute_pipeline(link, [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))]) == [1]
+def _has_restore_marks(conn: RedisConnection, queue: Queue) -> bool:
+    with keyspace.using_database(conn, queue.db or 0):
+        return execute_pipeline(conn, [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))]) == [1]
 
 
 def _find_finished_since(
-    link: RedisConnection, queue: Queue, before: QueueCounters
+    conn: RedisConnection, queue: Queue, before: QueueCounters
 ) -> Collection[bytes]:
     """Return the IDs of jobs that finished since `before` or are withheld after a rollback."""
     last = before.last_event
-    with keyspace.using_database(link, queue.db or 0):
-        current = live.read_progress(link, queue)
+    with keyspace.using_database(conn, queue.db or 0):
+        current = live.read_progress(conn, queue)
         # With incomplete events, a new job with a reused ID could be mistaken for the lost job.
         if not (last and current.first_event) or event_order(current.first_event) > event_order(
             last
         ):
             return ()
-        done = find_finished_jobs(events.read(link, queue, last, current.last_event))
-        if events.has_events(link, queue, last):
-            return done
-        earlier_events = events.read(link, queue, "", last)
-        return done.union(
+        finished_ids = find_finished_jobs(events.read(conn, queue, last, current.last_event))
+        if events.has_events(conn, queue, last):
+            return finished_ids
+        earlier_events = events.read(conn, queue, "", last)
+        return finished_ids.union(
             filter(None, (rollbacks.get_held_job(event.fields) for event in earlier_events))
         )

@@ -52,16 +52,16 @@ class LostJobSource(Protocol):
         """Wait for the latest writes, validate the `--to` text, and return the final request."""
 
     def look_up(
-        self, typed: Sequence[str], program: str | None, tell: ProgressCallback
+        self, typed: Sequence[str], program: str | None, on_progress: ProgressCallback
     ) -> list[Queue]:
         """Resolve queue names against the backup. Raises like `names.resolve_queue_names`."""
 
     def find(
         self,
         request: QueueRestoreRequest,
-        link: RedisConnection | None,
+        conn: RedisConnection | None,
         path: Path,
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
     ) -> SearchResult:
         """Write the restorable jobs to a new file. Raise `AmbiguousError` on several matches."""
 
@@ -80,9 +80,9 @@ class LostJobSource(Protocol):
         """Return the JSON fields specific to this backup mode."""
 
 
-def mark_restored(link: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
+def mark_restored(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
     """Record the restored files in each queue, so that they are not offered again."""
-    with Masters(link) as masters:
+    with Masters(conn) as masters:
         for outcome in outcomes:
             with keyspace.using_database(
                 master := masters.get_connection(outcome.queue), outcome.queue.db
@@ -93,7 +93,7 @@ def mark_restored(link: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]
 
 def mark_skipped(server: ConnectedServer, outcomes: Sequence[QueueRestoreOutcome]) -> None:
     """Record the jobs that were added again, since a finished duplicate leaves no trace."""
-    with suppress(RefusedError), server.link() as link, Masters(link) as masters:
+    with suppress(RefusedError), server.link() as conn, Masters(conn) as masters:
         for outcome in outcomes:
             master = masters.get_connection(outcome.queue)
             history.record_skipped_jobs(master, outcome.queue, outcome.added_again)

@@ -98,18 +98,20 @@ class _ChainSpan(Struct, frozen=True):
     offset: int = 0
     time_ms: int = 0
 
-    def read(self, store: Store, tell: ProgressCallback, doing: str) -> Iterator[StreamSegment]:
+    def read(
+        self, store: Store, on_progress: ProgressCallback, doing: str
+    ) -> Iterator[StreamSegment]:
         """Yield the segments in this span, verifying that each follows the previous one."""
         all_objects = self.chain.segments
         skipped_count = sum(
-            entry.place.offset <= self.offset or entry.place.time_ms <= self.time_ms
+            entry.position.offset <= self.offset or entry.position.time_ms <= self.time_ms
             for entry in all_objects
         )
         objects = all_objects[max(0, skipped_count - 1) :]
         unchecked = segments.read_segments(store, self.chain, objects)
         previous = None
         for segment in points.with_progress(
-            unchecked, sum(entry.count for entry in objects), tell, doing
+            unchecked, sum(entry.count for entry in objects), on_progress, doing
         ):
             if previous:
                 conn = layout.Link(previous.head.end, previous.sha256)
@@ -137,15 +139,15 @@ class LostJobSearch:
         self,
         request: UndoRequest,
         folder: Path,
-        tell: ProgressCallback,
+        on_progress: ProgressCallback,
         scratch: TempServerFactory | None = None,
     ) -> None:
         self._request = request
-        self._on_progress = tell
+        self._on_progress = on_progress
         self._store = open_store(request.store)
         self._chains = segments.load_chains(self._store)
         self._spans = _build_spans(self._store, self._chains, request.since)
-        scratch = scratch or make_temp_server_factory(request.store, request.server, tell)
+        scratch = scratch or make_temp_server_factory(request.store, request.server, on_progress)
         self._scope = RestoreScope(request.queues, request.db)
         self.replay = StreamReplay(
             self._scope, scratch, folder, undo_removals=request.policy.removed
@@ -418,7 +420,7 @@ class LostJobSearch:
 def export_lost_jobs(
     request: UndoRequest,
     path: Path,
-    tell: ProgressCallback,
+    on_progress: ProgressCallback,
     live: RedisConnection | None = None,
     target: RedisConnection | None = None,
 ) -> SearchResult:
@@ -427,14 +429,14 @@ def export_lost_jobs(
     Raises the same errors as `LostJobSearch`.
     """
     with temporary_folder("undo") as folder:
-        search = LostJobSearch(request, folder, tell)
+        search = LostJobSearch(request, folder, on_progress)
         lost = search.find_losses(live, target=target)
         search.write(lost, path, target=target)
     return search.found(lost)
 
 
 def iter_stored_queues(
-    address: str, expected: Sequence[Queue], server: str | None, tell: ProgressCallback
+    address: str, expected: Sequence[Queue], server: str | None, on_progress: ProgressCallback
 ) -> Iterator[set[Queue]]:
     """Yield the queues found in the backup's stream and in each chain's first snapshot.
 
@@ -442,7 +444,7 @@ def iter_stored_queues(
     contains all `expected` queues.
     """
     store = open_store(address)
-    scratch = make_temp_server_factory(address, server, tell)
+    scratch = make_temp_server_factory(address, server, on_progress)
     restorable, _unopened = encryption.find_searchable_chains(store, segments.load_chains(store))
     if not restorable:
         raise plan.no_snapshot_error()
@@ -454,7 +456,9 @@ def iter_stored_queues(
     for chain in reversed(restorable):
         segment_iter = segments.read_intact(store, chain)
         total = sum(entry.count for entry in chain.segments)
-        for segment in points.with_progress(segment_iter, total, tell, "looking for the queue"):
+        for segment in points.with_progress(
+            segment_iter, total, on_progress, "looking for the queue"
+        ):
             ends = (match.start() for match in _QUEUE_KEY_PATTERN.finditer(segment.body))
             bases.update(segment.body[segment.body.rfind(b"\n", 0, end) + 1 : end] for end in ends)
             if all(queue.base_bytes in bases for queue in expected):
@@ -466,16 +470,16 @@ def iter_stored_queues(
 
 
 def make_temp_server_factory(
-    store: str, server: str | None, tell: ProgressCallback
+    store: str, server: str | None, on_progress: ProgressCallback
 ) -> TempServerFactory:
     """Return a function that starts a temporary server with the queues on this machine."""
     fetcher = QueueFetcher()
 
     @contextmanager
     def scratch(position: AtOffset) -> Iterator[RedisConnection]:
-        restore = run.RestoreSession(run.RestoreRequest(store, position, server), tell)
+        restore = run.RestoreSession(run.RestoreRequest(store, position, server), on_progress)
         with run.load_queues(restore, fetcher) as (_fetched, temp_server):
-            yield temp_server.link
+            yield temp_server.conn
 
     return scratch
 

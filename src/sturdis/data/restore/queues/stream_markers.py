@@ -50,20 +50,20 @@ class _MarkedJobs:
     """A queue's lost jobs that have a restore marker, and what the server has under their IDs."""
 
     def __init__(
-        self, link: RedisConnection, queue: Queue, history: QueueReplayState, file: str
+        self, conn: RedisConnection, queue: Queue, history: QueueReplayState, file: str
     ) -> None:
-        self._link = link
+        self._conn = conn
         self._queue = queue
         self._history = history
         lost = [loss for loss in history.losses if loss.fate in ("lost", "added again")]
-        with keyspace.using_database(link, queue.db):
-            marks = read_restore_markers(link, queue, file).items() if lost else ()
+        with keyspace.using_database(conn, queue.db):
+            marks = read_restore_markers(conn, queue, file).items() if lost else ()
             marked = {*RestoreMarkers().read(marks)}
             self._written = {*iter_written_jobs(marks)}
             self._placement = RestorePlacement.parse(marks)
             jobs = ((_identify(loss), loss) for loss in lost)
             self._losses = {job: loss for job, loss in jobs if job.identity in marked}
-            self._hashes = restored_jobs.locate_jobs(link, queue, [*self._losses])
+            self._hashes = restored_jobs.locate_jobs(conn, queue, [*self._losses])
         self.unexplained: list[RestoredJob] = []
         """The jobs that are gone, although no event shows that they have run."""
         self.was_deleted = False
@@ -103,9 +103,9 @@ class _MarkedJobs:
     def settle_others(self) -> None:
         """Mark the jobs without doubts as restored, unless they have lost their place again."""
         others = [job for job, loss in self._losses.items() if not loss.has_marker]
-        with keyspace.using_database(self._link, self._queue.db):
+        with keyspace.using_database(self._conn, self._queue.db):
             orphans = restored_jobs.find_damaged_jobs(
-                self._link, self._queue, others, has_evictions=False
+                self._conn, self._queue, others, has_evictions=False
             )
         for job in (job for job in others if job.id not in orphans):
             loss = self._losses[job]
@@ -114,14 +114,14 @@ class _MarkedJobs:
                 loss.new_id = own_id
 
     def _read_evidence(self, missing: Sequence[RestoredJob]) -> DeletionEvidence:
-        link, queue, history = self._link, self._queue, self._history
+        conn, queue, history = self._conn, self._queue, self._history
         lost_ms = min(self._losses[job].time_ms for job in missing)
-        with keyspace.using_database(link, queue.db):
+        with keyspace.using_database(conn, queue.db):
             return DeletionEvidence(
-                events=restored_jobs.summarize_live_events(link, queue, (lost_ms, 0)),
+                events=restored_jobs.summarize_live_events(conn, queue, (lost_ms, 0)),
                 placement=self._placement,
                 keeps_events=history.major > LEGACY_BULL_VERSION,
-                has_counter_fallen=restored_jobs.has_counter_fallen(link, queue, history.last_id),
+                has_counter_fallen=restored_jobs.has_counter_fallen(conn, queue, history.last_id),
             )
 
     def _is_waiting(self, located: tuple[RestoredJob, JobHashes]) -> bool:

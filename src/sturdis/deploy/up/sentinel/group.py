@@ -50,7 +50,7 @@ class LocalSentinelGroup:
     master: SupervisedMember
     """The initial master, which can change after a failover."""
     addresses: Sentinels
-    links: SentinelConnections
+    conns: SentinelConnections
     password: str
     password_file: Path
     events: "SimpleQueue[GroupEvent]"
@@ -112,17 +112,17 @@ def prepare(
     addresses = Sentinels(
         parts.master_name, tuple(Address(LOOPBACK, peer.port) for peer in parts.sentinels)
     )
-    links = SentinelConnections(
+    conns = SentinelConnections(
         parts.master_name, [replace(address, password=password) for address in addresses.addresses]
     )
-    stack.callback(links.close)
+    stack.callback(conns.close)
     watch = MasterWatchdog(Address(LOOPBACK, parts.servers[outcome.master], password=password))
     factory = _MemberFactory(
         request=request,
         site=site,
         parts=parts,
         password=password,
-        links=links,
+        conns=conns,
         watch=watch,
         offer=offer,
         troubles=errors,
@@ -138,7 +138,7 @@ def prepare(
         sentinels=sentinels,
         master=master,
         addresses=addresses,
-        links=links,
+        conns=conns,
         password=password,
         password_file=site.path / layout.PASSWORD_FILENAME,
         events=site.events,
@@ -249,7 +249,7 @@ class _MemberFactory:
     site: GroupContext
     parts: GroupLayout
     password: str
-    links: SentinelConnections
+    conns: SentinelConnections
     watch: MasterWatchdog
     offer: ServerCandidate
     troubles: Mapping[str, SturdisError]
@@ -294,7 +294,7 @@ class _MemberFactory:
             server=self.offer.server,
             folder=folder,
             setup=setup,
-            sentinels=self.links,
+            sentinels=self.conns,
             stopping=self.stopping,
             watch=self.watch,
             on_kept=lambda copy: self.site.notify(MemberNotice(folder.path.name, copy)),
@@ -369,7 +369,7 @@ class _MemberFactory:
         self, folder: DataFolder, host: ServerRunner, limits: ServerTimeouts
     ) -> SupervisedMember:
         description = deployment.build_server_info(
-            self.request, folder, self.offer, port=host.place.port, metrics_port=0
+            self.request, folder, self.offer, port=host.address.port, metrics_port=0
         )
         description = structs.replace(description, password_required=True)
         member = SupervisedMember(

@@ -40,7 +40,7 @@ class FailoverMonitor:
 
     def __init__(self, group: LocalSentinelGroup) -> None:
         self._group = group
-        self._links = {
+        self._conns = {
             member: ReconnectingConnection(group.get_address(member))
             for member in (*group.servers, *group.sentinels)
         }
@@ -59,8 +59,8 @@ class FailoverMonitor:
         if self.master in self._lost_at:
             self.master.kill()
         self._group.watch.close()
-        for link in self._links.values():
-            link.close()
+        for conn in self._conns.values():
+            conn.close()
 
     def record_master_exit(self) -> None:
         """Record that the master process has exited."""
@@ -208,7 +208,7 @@ class FailoverMonitor:
         if member.is_over:  # Another program may be listening on its port.
             return None
         try:
-            (reply,) = self._links[member].call_all([args])
+            (reply,) = self._conns[member].call_all([args])
         except SturdisError:
             return None
         return reply

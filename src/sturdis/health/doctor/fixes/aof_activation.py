@@ -51,8 +51,8 @@ def enable_aof(
     address: Address,
     target: str,
     commands: Commands,
-    agree: Callable[[EnableAofPlan], None],
-    done: Callable[[str], None],
+    confirm: Callable[[EnableAofPlan], None],
+    on_step: Callable[[str], None],
 ) -> EnableAofResult:
     """Enable the AOF and wait until it contains the full dataset.
 
@@ -60,8 +60,8 @@ def enable_aof(
         address: The server's address.
         target: The server's display name.
         commands: Builds suggested commands for the server.
-        agree: Called with the plan before any changes. Can raise to cancel.
-        done: Called after each step.
+        confirm: Called with the plan before any changes. Can raise to cancel.
+        on_step: Called after each step.
 
     Raises:
         DataError: `data.locked`, `data.no_room`, `data.not_readable` or
@@ -77,14 +77,14 @@ def enable_aof(
     if plan is None:
         server.wait_for_rewrite(failures=0)
         return EnableAofResult(facts, (), 0.0, verify)
-    agree(plan)
+    confirm(plan)
     start = time.monotonic()
     backup_paths = tuple(_back_up_old_files(facts, commands))
     for path in backup_paths:
-        done(f"saved a copy of the old data as {path}")
+        on_step(f"saved a copy of the old data as {path}")
     if facts.should_save_snapshot:
         server.save()
-        done("saved a snapshot")
+        on_step("saved a snapshot")
     server.enable()
     return EnableAofResult(facts, backup_paths, time.monotonic() - start, verify)
 
@@ -126,7 +126,7 @@ class _AofEnabler:
             return EnableAofFacts(
                 self.target,
                 is_on=True,
-                place=str(aof_path),
+                location=str(aof_path),
                 old=None,
                 snapshot=None,
                 free=None,
@@ -158,7 +158,7 @@ class _AofEnabler:
         facts = EnableAofFacts(
             self.target,
             is_on=False,
-            place=str(aof_path),
+            location=str(aof_path),
             data=replies.get_int_field(info, "used_memory_dataset"),
             old=old_aof,
             snapshot=host.old_snapshot,
@@ -315,7 +315,7 @@ def _back_up_old_files(facts: EnableAofFacts, commands: Commands) -> Iterator[Pa
         retry_command = commands.sturdis("doctor", "--append-only")
         raise DataError(
             "data.not_writable",
-            f"cannot create a copy in {Path(facts.place).parent}",
+            f"cannot create a copy in {Path(facts.location).parent}",
             why=f"{error.strerror}. Nothing else was changed",
             do="free some space there, or run this command as the server's "
             f"user:\n  {retry_command}",

@@ -23,12 +23,12 @@ class EnableAofFacts:
 
     target: str
     is_on: bool
-    place: str
+    location: str
     """The path at which the server will create its AOF, replacing anything there."""
     data: int
     """Bytes of data in memory."""
     old: ExistingAof | None
-    """The existing AOF at `place`, if any."""
+    """The existing AOF at `location`, if any."""
     snapshot: OldSnapshot | None
     """An RDB file that may hold data which the server does not have, if any."""
     keys: int
@@ -83,7 +83,7 @@ class EnableAofPlan:
                 "append-only file is complete."
             )
         steps.append(
-            f"Run CONFIG SET appendonly yes. The server writes all its data to {facts.place}"
+            f"Run CONFIG SET appendonly yes. The server writes all its data to {facts.location}"
         )
         if isinstance(facts.neighbours, NotVisible):
             notes.append(
@@ -123,7 +123,7 @@ def plan_enable_aof(seen: EnableAofFacts, commands: Commands) -> EnableAofPlan |
     if seen.free is not None and seen.free < required_bytes:
         raise DataError(
             "data.no_room",
-            f"there is not enough disk space in {seen.place} for an append-only file",
+            f"there is not enough disk space in {seen.location} for an append-only file",
             why=f"the file may need {human_bytes(required_bytes)}, "
             f"but only {human_bytes(seen.free)} is "
             "free. Redis refuses writes when its disk is full",

@@ -123,7 +123,7 @@ def free_memory(
     address: Address,
     name: str,
     commands: Commands,
-    agree: Callable[[CleanupPlan], None],
+    confirm: Callable[[CleanupPlan], None],
     *,
     searching: Progress | None = None,
     deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
@@ -135,7 +135,7 @@ def free_memory(
         address: The server's address.
         name: The server's display name.
         commands: Builds suggested commands for the server.
-        agree: Called with the plan before deleting anything. Can raise to cancel.
+        confirm: Called with the plan before deleting anything. Can raise to cancel.
         searching: Progress callback for the queue search, which scans all keys.
         deleted: Called after each step with the jobs and events deleted so far.
         origin: Where the target was specified, for logging.
@@ -155,7 +155,7 @@ def free_memory(
             return FreeMemoryResult(name, before, before, coverage=plan.coverage)
         confirm_command = commands.sturdis("doctor", "--free-memory", "--yes")
         shares = [*map(_to_memory_share, plan.parts)]
-        agree(
+        confirm(
             CleanupPlan(
                 target=name,
                 use=before,
@@ -172,7 +172,9 @@ def free_memory(
             deleted(cleaned.jobs, cleaned.events)
 
         with log.record_change("clean", name, entry):
-            result = clean.clean(conn, plan, UndoFile(None), done=record_progress, until_free=True)
+            result = clean.clean(
+                conn, plan, UndoFile(None), on_progress=record_progress, until_free=True
+            )
             record_progress(result)
         return FreeMemoryResult(
             target=name,

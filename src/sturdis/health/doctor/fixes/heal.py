@@ -195,8 +195,8 @@ def _pause_ended_error(target: str, seconds: float) -> TargetError:
 def heal_server(
     server: "HealTarget",
     commands: Commands,
-    agree: Callable[[HealPlan], None],
-    done: Callable[[str], None],
+    confirm: Callable[[HealPlan], None],
+    on_step: Callable[[str], None],
 ) -> HealResult:
     """Clear a MISCONF error, or rewrite an AOF that may contain zero bytes.
 
@@ -205,8 +205,8 @@ def heal_server(
     Args:
         server: The server to repair.
         commands: Builds suggested commands for the server.
-        agree: Called with the plan before any changes. Can raise to cancel.
-        done: Called after each step.
+        confirm: Called with the plan before any changes. Can raise to cancel.
+        on_step: Called after each step.
 
     Raises:
         TargetError: The server is not responding, or `target.not_healed` if the disk
@@ -219,18 +219,18 @@ def heal_server(
         return HealResult(before.target, (), 0.0)
     if why := server.check_pending_write():
         raise disk_failure_error(before, f"{why}. Nothing was changed", commands)
-    agree(plan)
+    confirm(plan)
     start = time.monotonic()
     steps = ["rewrote the append-only file"]
     if why := server.rewrite():
         raise disk_failure_error(before, why, commands)
-    done(steps[0])
+    on_step(steps[0])
     after = server.probe_writes()
     if after.state is not WriteState.TAKES and before.is_stubborn:
         if why := server.toggle_aof(compute_pause_limit(time.monotonic() - start)):
             raise aof_disabled_error(before.target, why, commands)
         steps.append("turned appendonly off and on again, with writes paused")
-        done(steps[1])
+        on_step(steps[1])
         after = server.probe_writes()
     if after.state is not WriteState.TAKES or not server.can_write_after_fsync():
         raise disk_failure_error(before, server.probe_writes().reply, commands)

@@ -32,7 +32,7 @@ _Result = TypeVar("_Result")
 
 
 class DryRunExit(Exception):  # noqa: N818  no error
-    """Raised by the `agree` callback in a dry run. Propagates after all plans are shown."""
+    """Raised by the `confirm` callback in a dry run. Propagates after all plans are shown."""
 
 
 def promote(
@@ -75,8 +75,8 @@ def heal(
     target: TargetRequest | ClusterRequest | str | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[[HealPlan], None],
-    done: Callable[[str], None] = lambda _step: None,
+    confirm: Callable[[HealPlan], None],
+    on_step: Callable[[str], None] = lambda _step: None,
     reached: Callable[[ConnectedServer], None] = lambda _server: None,
 ) -> HealResult:
     """Make a server accept writes again after a failed fsync.
@@ -84,8 +84,8 @@ def heal(
     Args:
         target: An address or a Kubernetes deployment. Defaults to the local server.
         spec: The Kubernetes deployment's configuration. Defaults to `load_spec()`.
-        agree: Called with the plan before any changes. Raise an exception to abort.
-        done: Called after each step.
+        confirm: Called with the plan before any changes. Raise an exception to abort.
+        on_step: Called after each step.
         reached: Called with the connected server before planning. Each Redis Cluster
             master gets a separate plan.
 
@@ -99,7 +99,7 @@ def heal(
     """
 
     def repair(node: ConnectedServer) -> HealResult:
-        return heal_server(HealTarget(node.address, node.name), node.commands, agree, done)
+        return heal_server(HealTarget(node.address, node.name), node.commands, confirm, on_step)
 
     with open_server(target, spec, redis_url=True) as server:
         reached(server)
@@ -114,8 +114,8 @@ def enable_append_only(
     target: TargetRequest | ClusterRequest | str | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[["EnableAofPlan"], None],
-    done: Callable[[str], None] = lambda _step: None,
+    confirm: Callable[["EnableAofPlan"], None],
+    on_step: Callable[[str], None] = lambda _step: None,
     reached: Callable[[ConnectedServer], None] = lambda _server: None,
 ) -> "EnableAofResult":
     """Enable a server's append-only file, backing up any existing AOF first.
@@ -123,8 +123,8 @@ def enable_append_only(
     Args:
         target: An address or a Kubernetes deployment. Defaults to the local server.
         spec: The Kubernetes deployment's configuration. Defaults to `load_spec()`.
-        agree: Called with the plan before any changes. Raise an exception to abort.
-        done: Called after each step.
+        confirm: Called with the plan before any changes. Raise an exception to abort.
+        on_step: Called after each step.
         reached: Called with the connected server before planning.
 
     Raises:
@@ -135,7 +135,7 @@ def enable_append_only(
     from sturdis.health.doctor.fixes.aof_activation import EnableAofResult, enable_aof
 
     def repair(node: ConnectedServer) -> EnableAofResult:
-        return enable_aof(node.address, node.name, node.commands, agree, done)
+        return enable_aof(node.address, node.name, node.commands, confirm, on_step)
 
     with open_server(target, spec, redis_url=True) as server:
         reached(server)
@@ -158,7 +158,7 @@ def free_memory(
     target: TargetRequest | ClusterRequest | str | None = None,
     spec: Spec | None = None,
     *,
-    agree: Callable[["CleanupPlan"], None],
+    confirm: Callable[["CleanupPlan"], None],
     reached: Callable[[ConnectedServer], None] = lambda _server: None,
     searching: Callable[["SearchCoverage"], None] | None = None,
     deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
@@ -168,7 +168,7 @@ def free_memory(
     Args:
         target: An address or a Kubernetes deployment. Defaults to the local server.
         spec: The Kubernetes deployment's configuration. Defaults to `load_spec()`.
-        agree: Called with the plan before any deletion. Raise an exception to abort.
+        confirm: Called with the plan before any deletion. Raise an exception to abort.
         reached: Called with the connected server before planning.
         searching: Progress callback for the queue search.
         deleted: Called after each step with the jobs and events deleted so far on the
@@ -184,7 +184,7 @@ def free_memory(
             node.address,
             node.name,
             node.commands,
-            agree,
+            confirm,
             searching=searching,
             deleted=deleted,
             origin=server.origin,
@@ -213,8 +213,8 @@ def mark_node_offline(
     spec: Spec | None = None,
     *,
     node: str,
-    agree: Callable[[NodeOffPlan], None],
-    done: Callable[[str], None] = lambda _step: None,
+    confirm: Callable[[NodeOffPlan], None],
+    on_step: Callable[[str], None] = lambda _step: None,
     waiting: Callable[[RolloutProgress], None] = lambda _progress: None,
 ) -> MovedPod:
     """Mark a node as powered off and wait until the pod is ready on another node.
@@ -223,8 +223,8 @@ def mark_node_offline(
         request: The cluster to connect to.
         spec: The deployment configuration. Defaults to `load_spec()`.
         node: The node name. The caller must ensure that the node is powered off.
-        agree: Called with the plan before any changes. Raise an exception to abort.
-        done: Called after each step.
+        confirm: Called with the plan before any changes. Raise an exception to abort.
+        on_step: Called after each step.
         waiting: Called at least once per second until the pod is ready.
 
     Raises:
@@ -251,15 +251,15 @@ def mark_node_offline(
             nodes.get_required_permissions(resolved_spec.namespace)
         )
         rbac.require_permissions(missing, cluster.commands)
-        agree(plan)
+        confirm(plan)
         start = time.monotonic()
         if not plan.is_declared:
             observe_cluster.set_taint(cluster, node)
-            done(f"set the taint {nodes.TAINT_ARGUMENT} on node {node}")
+            on_step(f"set the taint {nodes.TAINT_ARGUMENT} on node {node}")
         if plan.pod_uid is not None:
             # Don't wait for the pod garbage collector, which only runs every 20s.
             observe_cluster.delete_pod(cluster, resolved_spec, plan.pod_uid, plan.pod_name)
-            done(f"deleted pod {plan.pod_name}")
+            on_step(f"deleted pod {plan.pod_name}")
         return MovedPod(
             plan,
             _wait_for_reschedule(cluster, resolved_spec, plan, waiting),

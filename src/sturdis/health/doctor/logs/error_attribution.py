@@ -156,12 +156,12 @@ def _is_redis_host(host: str) -> bool:
 
 
 @lru_cache(maxsize=256)
-def classify_by_address(place: str, target: tuple[str, int] | None) -> ErrorSource:
+def classify_by_address(address: str, target: tuple[str, int] | None) -> ErrorSource:
     """Return which service an address belongs to.
 
     `target` is the Redis host and port, if known.
     """
-    host, port = _split_host_port(place)
+    host, port = _split_host_port(address)
     if port in REDIS_PORTS or (target and port == target[1]):
         return "redis"
     if target and port is None and host == target[0]:
@@ -173,7 +173,7 @@ def classify_by_address(place: str, target: tuple[str, int] | None) -> ErrorSour
     return "other" if _NON_REDIS_HOST_PATTERN.search(host) else "unknown"
 
 
-def classify_by_text(error: bytes, place: str) -> ErrorSource:
+def classify_by_text(error: bytes, address: str) -> ErrorSource:
     """Attribute an error to a service by its text when the address is inconclusive."""
     if _REDIS_CLIENT_PATTERN.search(error):
         return "redis"
@@ -181,7 +181,7 @@ def classify_by_text(error: bytes, place: str) -> ErrorSource:
         return "other"
     if _REDIS_NAME_PATTERN.search(error):
         return "redis"
-    host, port = _split_host_port(place)
+    host, port = _split_host_port(address)
     if port is None:
         return "other" if "." in host else "unknown"  # a public hostname with no mention of Redis
     return "unknown" if port >= FIRST_HIGH_PORT or port in CLUSTER_PORTS else "other"
@@ -197,17 +197,17 @@ def is_error(before: bytes, after: bytes) -> bool:
 
 
 @lru_cache(maxsize=256)
-def redact_address(place: str) -> str:
+def redact_address(address: str) -> str:
     """Redact an address unless it is known to be safe.
 
     A misparsed URL can put the password in the host field.
     """
-    host, port = _split_host_port(place)
-    if _ADDRESS_PATTERN.fullmatch(place) and (
+    host, port = _split_host_port(address)
+    if _ADDRESS_PATTERN.fullmatch(address) and (
         _IP_OR_LOCALHOST_PATTERN.fullmatch(host) or _is_redis_host(host)
     ):
-        return place
-    return "…" if port is None or "@" in place or port not in REDIS_PORTS else f"…:{port}"
+        return address
+    return "…" if port is None or "@" in address or port not in REDIS_PORTS else f"…:{port}"
 
 
 ERROR_LABEL_PATTERNS = {

@@ -40,7 +40,7 @@ def link_stuck_parents(scan: LogScan, report: Diagnoses) -> Iterator[Diagnosis]:
         for problem in row.stuck_parents
     }
     for finding in report.found:
-        parents = examples.get((finding.place, finding.kind), ())
+        parents = examples.get((finding.queue_label, finding.kind), ())
         lines = [
             f"in the log, for {len(jobs)} of these job IDs: {label}, "
             f"{error.format_summary(with_names=scan.has_several_logs)}"

@@ -32,8 +32,8 @@ def merge_findings(
     for log_finding in of_log:
         kind = load_kinds()[log_finding.id.removeprefix("logs.")]
         is_refuted = kind.superseded_by in server_ids
-        place = (places or {}).get(log_finding.id)
-        candidates = (other for other in combined if place in (None, other.place))
+        queue_label = (places or {}).get(log_finding.id)
+        candidates = (other for other in combined if queue_label in (None, other.queue_label))
         duplicate = next(
             (other for other in candidates if _is_same_problem(kind, log_finding, other)), None
         )

@@ -131,14 +131,14 @@ SCRIPT_COMMANDS = ("eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_r
 SHA_DIGITS_SHOWN = 8
 
 
-def read_slow_commands(link: RedisConnection, info: Mapping[str, str]) -> list[SlowCommand]:
+def read_slow_commands(conn: RedisConnection, info: Mapping[str, str]) -> list[SlowCommand]:
     """Return the newest SLOWLOG entries, or an empty list if the command is denied.
 
     `info` supplies the server's current time.
     """
     now = get_int_field(info, "server_time_usec") / 1e6 or time.time()
-    log = link.call(
-        "SLOWLOG", "GET", budget.clamp_page_size(link, MAX_SLOWLOG_ENTRIES, SLOW_ENTRY_BYTES)
+    log = conn.call(
+        "SLOWLOG", "GET", budget.clamp_page_size(conn, MAX_SLOWLOG_ENTRIES, SLOW_ENTRY_BYTES)
     )
     return parse_slowlog(log, now)
 

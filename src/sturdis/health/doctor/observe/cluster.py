@@ -182,7 +182,7 @@ class ClusterObserver:
         self._unavailable: list[Unavailable] = []
         member = self._find_member_on_node(on_node) if on_node else None
         self._serving = member or sentinel_pods.find_master_pod(cluster, spec, login)
-        self.place = self._serving.place
+        self.deployment = self._serving.deployment
 
     def _iter_members(self) -> Iterator[ClusterDeployment]:
         if metadata.is_replicated(self.spec):
@@ -205,7 +205,7 @@ class ClusterObserver:
         for deployment in self._iter_members():
             pod = (
                 None
-                if deployment.pod == self.place.pod
+                if deployment.pod == self.deployment.pod
                 else _manifest_or_none(self._get(deployment.pod))
             )
             node = self._get_node(pod)
@@ -226,7 +226,7 @@ class ClusterObserver:
             ClusterError: The deployment does not exist (`cluster.no_pod`), the user lacks
                 permission to read the pod, or the cluster is unreachable.
         """
-        self._unavailable, deployment = [], self.place
+        self._unavailable, deployment = [], self.deployment
         pod = self.cluster.get(deployment.pod)
         node = self._get_node(pod)
         is_unresponsive = isinstance(node, dict) and nodes.has_stopped_reporting(node)
@@ -407,7 +407,7 @@ class ClusterObserver:
 
     def _read_log(self, pod: Manifest) -> str:
         return kubernetes_pod.read_container_log(
-            self.cluster, pod, self.place.container, lines=kubernetes_pod.SERVER_LOG_LINES
+            self.cluster, pod, self.deployment.container, lines=kubernetes_pod.SERVER_LOG_LINES
         )
 
 

@@ -102,7 +102,7 @@ class _JobOptions(Struct, rename="camel"):
 
 
 def read_histories(
-    link: RedisConnection, found: Sequence[QueueSnapshot], *, repeats: bool = False
+    conn: RedisConnection, found: Sequence[QueueSnapshot], *, repeats: bool = False
 ) -> dict[Queue, RecentQueueHistory]:
     """Read queue histories in order, within the time and reply size limits.
 
@@ -112,46 +112,46 @@ def read_histories(
     histories: dict[Queue, RecentQueueHistory] = {}
     max_events = min(MAX_EVENTS, max(MIN_EVENTS, EVENT_BUDGET // max(1, len(found))))
     max_jobs = min(MAX_JOBS, max(MIN_JOBS, JOB_BUDGET // max(1, len(found))))
-    deadline = get_work_time(link) + READ_TIMEOUT_SECONDS
+    deadline = get_work_time(conn) + READ_TIMEOUT_SECONDS
 
     def read_batch(batch: Sequence[QueueSnapshot]) -> Sequence[QueueSnapshot]:
         """Read the histories, or return the batch if a reply would be too large."""
         try:
-            if get_work_time(link) < deadline:
-                histories.update(_read_batch(link, batch, max_events, max_jobs, repeats=repeats))
+            if get_work_time(conn) < deadline:
+                histories.update(_read_batch(conn, batch, max_events, max_jobs, repeats=repeats))
         except ReplyTooLargeError:
             return batch
         return ()
 
     starts = range(0, len(found), QUEUE_BATCH_SIZE)
     batches = (found[start : start + QUEUE_BATCH_SIZE] for start in starts)
-    oversized = map_interleaved(link, read_batch, batches, BATCHES_IN_PROGRESS)
+    oversized = map_interleaved(conn, read_batch, batches, BATCHES_IN_PROGRESS)
     # One large job must not hide the other queues.
-    map_interleaved(link, read_batch, ([snapshot] for snapshot in chain(*oversized)))
+    map_interleaved(conn, read_batch, ([snapshot] for snapshot in chain(*oversized)))
     return histories
 
 
 def read_all_events(
-    link: RedisConnection, snapshot: QueueSnapshot, now_ms: int
+    conn: RedisConnection, snapshot: QueueSnapshot, now_ms: int
 ) -> list[HistoryEvent]:
     """Return a queue's newest events in chronological order."""
-    (latest,) = read_latest_events(link, [snapshot.queue], DEFAULT_STREAM_LENGTH)
+    (latest,) = read_latest_events(conn, [snapshot.queue], DEFAULT_STREAM_LENGTH)
     return [_parse_event(entry, now_ms) for entry in reversed(latest or ())]
 
 
-def get_server_time_ms(link: RedisConnection) -> int:
+def get_server_time_ms(conn: RedisConnection) -> int:
     """Return the server's Unix time in ms, or the local time if TIME is denied."""
-    match link.call("TIME"):
+    match conn.call("TIME"):
         case (seconds, microseconds) if as_int(seconds):
             return as_int(seconds) * 1000 + as_int(microseconds) // 1000
     return clock.now_ms()
 
 
 def read_with_server_time(
-    link: RedisConnection, batches: Sequence[Sequence[Command]]
+    conn: RedisConnection, batches: Sequence[Sequence[Command]]
 ) -> tuple[list[list[Reply]], int]:
     """Return the replies to the batches and the server's time in ms, read in one round trip."""
-    return read_both(link, lambda: execute_batches(link, batches), lambda: get_server_time_ms(link))
+    return read_both(conn, lambda: execute_batches(conn, batches), lambda: get_server_time_ms(conn))
 
 
 def parse_pttl(reply: Reply) -> float | None:
@@ -162,7 +162,7 @@ def parse_pttl(reply: Reply) -> float | None:
 
 
 def _read_batch(
-    link: RedisConnection,
+    conn: RedisConnection,
     snapshots: Sequence[QueueSnapshot],
     max_events: int,
     max_jobs: int,
@@ -170,11 +170,11 @@ def _read_batch(
     repeats: bool,
 ) -> Iterator[tuple[Queue, RecentQueueHistory]]:
     names = [snapshot.queue for snapshot in snapshots]
-    latest_events = dict(zip(names, read_latest_events(link, names, max_events), strict=True))
+    latest_events = dict(zip(names, read_latest_events(conn, names, max_events), strict=True))
     snapshots = [snapshot for snapshot in snapshots if latest_events[snapshot.queue] is not None]
     command_maps = [_build_queue_commands(snapshot.queue, max_jobs) for snapshot in snapshots]
     raw_replies, now_ms = read_with_server_time(
-        link, [tuple(commands.values()) for commands in command_maps]
+        conn, [tuple(commands.values()) for commands in command_maps]
     )
     replies = [
         dict(zip(*pair, strict=True)) for pair in zip(command_maps, raw_replies, strict=True)
@@ -184,18 +184,18 @@ def _read_batch(
         snapshot, reply = entry
         history = _build_base_history(reply, latest_events.pop(snapshot.queue) or (), now_ms)
         if repeats and snapshot.waiting and snapshot.events > len(history.events):
-            return replace(history, events_added=read_extent(link, snapshot.queue).added)
+            return replace(history, events_added=read_extent(conn, snapshot.queue).added)
         return history
 
-    base_histories = map_interleaved(link, build_history, zip(snapshots, replies, strict=True))
-    max_requeued = max_jobs if repeats or is_billed_per_command(link.address) else max_events
+    base_histories = map_interleaved(conn, build_history, zip(snapshots, replies, strict=True))
+    max_requeued = max_jobs if repeats or is_billed_per_command(conn.address) else max_events
     ids = [
         _collect_job_ids(reply, history, max_requeued)
         for reply, history in zip(replies, base_histories, strict=True)
     ]
     unique_ids = [tuple(dict.fromkeys(chain(*states.values()))) for states in ids]
     hashes = read_batches(
-        link,
+        conn,
         (
             _build_job_commands(snapshot.queue, job)
             for snapshot, jobs in zip(snapshots, unique_ids, strict=True)

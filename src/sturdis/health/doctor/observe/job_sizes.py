@@ -23,22 +23,22 @@ LARGE_MEAN_JOB_BYTES = 20 << 10
 """Mean memory per job at which even a short queue is unusually large."""
 
 
-def add_job_sizes(link: RedisConnection, activity: ServerActivity) -> ServerActivity:
+def add_job_sizes(conn: RedisConnection, activity: ServerActivity) -> ServerActivity:
     """Add field sizes to the largest queues. Sends no command to an ordinary server."""
-    sizes = _measure_queues(link, _choose_queues(activity))
+    sizes = _measure_queues(conn, _choose_queues(activity))
     if not sizes:
         return activity
     queues = (replace(queue, sizes=sizes.get(queue.queue)) for queue in activity.visible_queues)
     return replace(activity, queues=tuple(queues))
 
 
-def _measure_queues(link: RedisConnection, snapshots: list[QueueSnapshot]) -> dict[Queue, JobSizes]:
+def _measure_queues(conn: RedisConnection, snapshots: list[QueueSnapshot]) -> dict[Queue, JobSizes]:
     sizes: dict[Queue, JobSizes] = {}
     with suppress(RefusedError, TargetError):  # the findings stand without this detail
         for db in dict.fromkeys(snapshot.queue.db for snapshot in snapshots):
-            with keyspace.using_database(link, db):
+            with keyspace.using_database(conn, db):
                 sizes |= measure_jobs(
-                    link, [snapshot for snapshot in snapshots if snapshot.queue.db == db]
+                    conn, [snapshot for snapshot in snapshots if snapshot.queue.db == db]
                 )
     return sizes
 

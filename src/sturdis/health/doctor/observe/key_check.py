@@ -34,7 +34,7 @@ METERED_CHECK_BUDGET = CheckBudget(seconds=3, keys=200, first_pages=True)
 
 
 def check_sample(
-    link: RedisConnection,
+    conn: RedisConnection,
     found: QueueSearchResult,
     names: Collection[Queue] | None = None,
     routine: DoctorSession | None = None,
@@ -43,11 +43,11 @@ def check_sample(
 
     If `names` is given, only those queues are checked, and `watch` reuses its memory figures.
     """
-    cache = routine.known.get_node_cache(link) if routine and routine.known else None
+    cache = routine.known.get_node_cache(conn) if routine and routine.known else None
     shares = cache.shares if cache else ()
     if names is not None and not names:
         return KeyCheck(gaps=["no keys were checked"]), shares
-    is_measured = names is None and can_measure_memory(link)
+    is_measured = names is None and can_measure_memory(conn)
     is_small = found.coverage.keys <= MAX_SMALL_SERVER_KEYS
     budget = SMALL_SERVER_CHECK_BUDGET if is_small else DEFAULT_CHECK_BUDGET
     if routine and routine.repeats:
@@ -58,14 +58,14 @@ def check_sample(
         )
     if routine and (routine.checks_all_keys or (names and not routine.repeats)):
         budget = FULL_CHECK_BUDGET
-    if providers.is_billed_per_command(link.address):
+    if providers.is_billed_per_command(conn.address):
         budget = METERED_CHECK_BUDGET
     try:
         report = check(
-            link, budget, [*(names or ())], found=found, one_node=True, measure=is_measured
+            conn, budget, [*(names or ())], found=found, one_node=True, measure=is_measured
         )
         if budget is DEFAULT_CHECK_BUDGET:
-            report = complete_check(link, found, budget, report)
+            report = complete_check(conn, found, budget, report)
     except (RefusedError, OutputError) as error:
         unavailable = Unavailable(error.what if isinstance(error, OutputError) else str(error))
         return unavailable, unavailable
@@ -73,7 +73,7 @@ def check_sample(
     if names is None:
         shares = report.shares if is_measured else Unavailable("MEMORY USAGE is refused")
     elif not (routine and routine.repeats):
-        shares = _sample_memory(link, found)
+        shares = _sample_memory(conn, found)
     if cache:
         cache.shares = shares
     complete = {*report.complete}
@@ -94,15 +94,15 @@ def check_sample(
 
 
 def _sample_memory(
-    link: RedisConnection, found: QueueSearchResult
+    conn: RedisConnection, found: QueueSearchResult
 ) -> Sequence[MemoryShare] | Unavailable:
     """Estimate the memory of all queues, since full memory also stops the selected ones."""
-    if not can_measure_memory(link):
+    if not can_measure_memory(conn):
         return Unavailable("MEMORY USAGE is refused")
-    keys = providers.sample_size(link.address, KEY_SAMPLE_SIZE)
+    keys = providers.sample_size(conn.address, KEY_SAMPLE_SIZE)
     try:
         return check(
-            link, replace(WATCH_CHECK_BUDGET, keys=keys), found=found, one_node=True, measure=True
+            conn, replace(WATCH_CHECK_BUDGET, keys=keys), found=found, one_node=True, measure=True
         ).shares
     except (RefusedError, OutputError) as error:
         return Unavailable(error.what if isinstance(error, OutputError) else str(error))

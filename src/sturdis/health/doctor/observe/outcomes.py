@@ -58,7 +58,7 @@ class BullEventListener(AbstractContextManager["BullEventListener"]):
     These are the only record of jobs that are removed as soon as they finish.
     """
 
-    def __init__(self, link: RedisConnection, snapshots: Sequence[QueueSnapshot]) -> None:
+    def __init__(self, conn: RedisConnection, snapshots: Sequence[QueueSnapshot]) -> None:
         self._subscription: Subscription | None = None
         self._queues: list[Queue] = []
         # Pub/sub channels are shared across databases, so skip queue names that are not unique.
@@ -71,10 +71,10 @@ class BullEventListener(AbstractContextManager["BullEventListener"]):
         bull_queues.sort(
             key=lambda snapshot: (snapshot.counts.get("failed", 0) > 0, -snapshot.counter)
         )
-        if bull_queues and can_subscribe(link):
+        if bull_queues and can_subscribe(conn):
             with suppress(AccessError, RefusedError, TargetError):
                 self._subscription = Subscription(
-                    RedisConnection(link.address, life_seconds=MAX_CONNECTION_SECONDS),
+                    RedisConnection(conn.address, life_seconds=MAX_CONNECTION_SECONDS),
                     executions={},
                 )
                 for snapshot in bull_queues[:MAX_SUBSCRIPTIONS]:
@@ -84,7 +84,7 @@ class BullEventListener(AbstractContextManager["BullEventListener"]):
 
     def __exit__(self, *_error: object) -> None:
         if self._subscription:
-            self._subscription.link.close()
+            self._subscription.conn.close()
 
     def collect_outcomes(self) -> dict[Queue, PubSubOutcomes]:
         """Return the completions and failures received so far, for each subscribed queue."""
@@ -116,27 +116,27 @@ class BullEventListener(AbstractContextManager["BullEventListener"]):
 
 
 def add_outcomes(
-    link: RedisConnection, samples: Sequence[QueueSamples]
+    conn: RedisConnection, samples: Sequence[QueueSamples]
 ) -> tuple[QueueSamples, ...]:
     """Add failures and duplicate jobs to the queue samples, within the time limits."""
     examined = {}
     queues_with_failures = sum(sample.failed_jobs > 0 for sample in samples)
     max_failed = max(MIN_FAILED_JOBS, FAILED_JOB_BUDGET // max(1, queues_with_failures))
-    max_failed = providers.sample_size(link.address, min(failed.MAX_JOBS, max_failed))
+    max_failed = providers.sample_size(conn.address, min(failed.MAX_JOBS, max_failed))
     max_compared = max(
         MIN_COMPARED_JOBS, COMPARED_JOB_BUDGET // max(1, sum(map(_has_several_jobs, samples)))
     )
-    max_compared = providers.sample_size(link.address, min(MAX_COMPARED_JOBS, max_compared))
-    deadline = get_work_time(link) + FAILURE_SCAN_SECONDS
+    max_compared = providers.sample_size(conn.address, min(MAX_COMPARED_JOBS, max_compared))
+    deadline = get_work_time(conn) + FAILURE_SCAN_SECONDS
 
     def examine(sample: QueueSamples) -> None:
-        if get_work_time(link) >= deadline:
+        if get_work_time(conn) >= deadline:
             examined[sample.queue] = replace(sample, has_unread_outcomes=True)
             return
         detailed, duplicates = read_both(
-            link,
-            lambda: _add_details(link, sample, max_failed, deadline),
-            lambda: _find_duplicates(link, sample, max_compared, deadline),
+            conn,
+            lambda: _add_details(conn, sample, max_failed, deadline),
+            lambda: _find_duplicates(conn, sample, max_compared, deadline),
         )
         examined[sample.queue] = replace(detailed, twins=duplicates)
 
@@ -145,11 +145,11 @@ def add_outcomes(
     ]
     used_samples.sort(key=lambda sample: -sample.failed_jobs)
     for db in dict.fromkeys(sample.queue.db for sample in used_samples):
-        with suppress(RefusedError), keyspace.using_database(link, db):
+        with suppress(RefusedError), keyspace.using_database(conn, db):
             map_interleaved(
-                link, examine, [sample for sample in used_samples if sample.queue.db == db]
+                conn, examine, [sample for sample in used_samples if sample.queue.db == db]
             )
-    return add_backlog_contents(link, [examined.get(sample.queue, sample) for sample in samples])
+    return add_backlog_contents(conn, [examined.get(sample.queue, sample) for sample in samples])
 
 
 def _has_several_jobs(sample: QueueSamples) -> bool:
@@ -157,28 +157,28 @@ def _has_several_jobs(sample: QueueSamples) -> bool:
 
 
 def _add_details(
-    link: RedisConnection, sample: QueueSamples, max_failed: int, deadline: float
+    conn: RedisConnection, sample: QueueSamples, max_failed: int, deadline: float
 ) -> QueueSamples:
     with suppress(RefusedError):
-        sample = _add_failures(link, sample, max_failed, deadline)
+        sample = _add_failures(conn, sample, max_failed, deadline)
     with suppress(RefusedError):
-        sample = add_sizes_and_schedulers(link, sample)
-        sample = _add_stall_evidence(link, sample)
+        sample = add_sizes_and_schedulers(conn, sample)
+        sample = _add_stall_evidence(conn, sample)
     return sample
 
 
 def _find_duplicates(
-    link: RedisConnection, sample: QueueSamples, limit: int, deadline: float
+    conn: RedisConnection, sample: QueueSamples, limit: int, deadline: float
 ) -> duplicate_jobs.DuplicateJobs:
     if _has_several_jobs(sample):
         with suppress(RefusedError):
             return duplicate_jobs.find_duplicates(
-                _iter_recent_jobs(link, sample.queue, limit, deadline)
+                _iter_recent_jobs(conn, sample.queue, limit, deadline)
             )
     return sample.twins
 
 
-def add_sizes_and_schedulers(link: RedisConnection, sample: QueueSamples) -> QueueSamples:
+def add_sizes_and_schedulers(conn: RedisConnection, sample: QueueSamples) -> QueueSamples:
     """Add upcoming schedulers and job size information to a queue sample.
 
     Records the largest field of the first job in each state.
@@ -191,18 +191,18 @@ def add_sizes_and_schedulers(link: RedisConnection, sample: QueueSamples) -> Que
     fields = [
         (field, job.id) for state in states for job in state[:1] for field in UNBOUNDED_JOB_FIELDS
     ]
-    sizes = execute_pipeline(link, [("HSTRLEN", queue.key(job), field) for field, job in fields])
+    sizes = execute_pipeline(conn, [("HSTRLEN", queue.key(job), field) for field, job in fields])
     field_sizes = ((as_int(size), *field) for size, field in zip(sizes, fields, strict=True))
     sample = replace(sample, largest=max(field_sizes, default=None))
     if not any(job.is_scheduled for job in history.pending):
         return sample
-    (members,) = execute_pipeline(link, [("ZRANGE", queue.key("repeat"), 0, MAX_SCHEDULERS - 1)])
-    pairs = schedulers.read_schedulers(link, queue, as_byte_strings(members))
+    (members,) = execute_pipeline(conn, [("ZRANGE", queue.key("repeat"), 0, MAX_SCHEDULERS - 1)])
+    pairs = schedulers.read_schedulers(conn, queue, as_byte_strings(members))
     prefixes = [(scheduler, as_text(job.id).rstrip(digits)) for scheduler, job in pairs if job]
     return replace(sample, schedulers=prefixes)
 
 
-def _add_stall_evidence(link: RedisConnection, sample: QueueSamples) -> QueueSamples:
+def _add_stall_evidence(conn: RedisConnection, sample: QueueSamples) -> QueueSamples:
     """Add the lock holders of active jobs, and all events if jobs stalled recently."""
     history = sample.history
     queue = sample.queue
@@ -210,7 +210,7 @@ def _add_stall_evidence(link: RedisConnection, sample: QueueSamples) -> QueueSam
         return sample
     if len(history.active) >= MIN_PATTERN_JOBS:
         tokens = execute_pipeline(
-            link, [("GET", queue.key(f"{job.id}:lock")) for job in history.active]
+            conn, [("GET", queue.key(f"{job.id}:lock")) for job in history.active]
         )
         active = [
             replace(
@@ -222,8 +222,8 @@ def _add_stall_evidence(link: RedisConnection, sample: QueueSamples) -> QueueSam
         history = replace(history, active=active)
     has_stalled = min(history.stalls.values(), default=HOUR) < HOUR
     is_partial = sample.after.events > len(history.events)
-    if has_stalled and is_partial and not providers.is_billed_per_command(link.address):
-        events = observe_history.read_all_events(link, sample.after, history.read_ms)
+    if has_stalled and is_partial and not providers.is_billed_per_command(conn.address):
+        events = observe_history.read_all_events(conn, sample.after, history.read_ms)
         history = replace(history, all_events=events)
     return replace(sample, history=history)
 
@@ -249,28 +249,28 @@ def _has_unread_failures(sample: QueueSamples) -> bool:
 
 
 def _add_failures(
-    link: RedisConnection, sample: QueueSamples, limit: int, deadline: float
+    conn: RedisConnection, sample: QueueSamples, limit: int, deadline: float
 ) -> QueueSamples:
     if not (sample.failed_jobs or _has_unread_failures(sample)):
         return sample
-    now_ms = observe_history.get_server_time_ms(link)
+    now_ms = observe_history.get_server_time_ms(conn)
     if sample.failed_jobs:
         jobs = failed.read_recent_failures(
-            link, sample.queue, min(limit, sample.failed_jobs + MIN_FAILED_JOBS), now_ms
+            conn, sample.queue, min(limit, sample.failed_jobs + MIN_FAILED_JOBS), now_ms
         )
-        remaining_jobs = takewhile(lambda _job: get_work_time(link) < deadline, jobs)
+        remaining_jobs = takewhile(lambda _job: get_work_time(conn) < deadline, jobs)
         sample = replace(
             sample,
             failed_groups=group_failures(chain(islice(jobs, failed.PAGE_SIZE), remaining_jobs)),
         )
     if _has_unread_failures(sample):
-        events = observe_history.read_all_events(link, sample.after, now_ms)
+        events = observe_history.read_all_events(conn, sample.after, now_ms)
         sample = replace(sample, failed_in_events=RecentQueueHistory(events).failures)
     return sample
 
 
 def _iter_recent_jobs(
-    link: RedisConnection, queue: Queue, limit: int, deadline: float
+    conn: RedisConnection, queue: Queue, limit: int, deadline: float
 ) -> Iterator[duplicate_jobs.JobFingerprint]:
     """Yield the newest jobs in each state until the deadline passes."""
     list_commands = [
@@ -280,12 +280,12 @@ def _iter_recent_jobs(
     zset_commands = [("ZREVRANGE", queue.key(part), 0, limit - 1) for part in parts]
     ids = dict.fromkeys(
         job
-        for reply in execute_pipeline(link, [*list_commands, *zset_commands])
+        for reply in execute_pipeline(conn, [*list_commands, *zset_commands])
         for job in as_byte_strings(reply)
     )
-    for jobs in reader.read_fields(link, queue, list(ids), duplicate_jobs.COMPARED_FIELDS):
+    for jobs in reader.read_fields(conn, queue, list(ids), duplicate_jobs.COMPARED_FIELDS):
         yield from filter(
             None, (duplicate_jobs.fingerprint_job(job.id, job.fields) for job in jobs)
         )
-        if get_work_time(link) >= deadline:
+        if get_work_time(conn) >= deadline:
             return

@@ -103,29 +103,29 @@ interval."""
 
 
 def search(
-    link: RedisConnection, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
+    conn: RedisConnection, seconds: float = SEARCH_SECONDS, known: KnownQueues | None = None
 ) -> QueueSearchResult:
     """Search the databases of one server for queues.
 
     Raises:
         RefusedError: A command was denied. Other functions in this module also raise this.
     """
-    sample = providers.sample_size(link.address, budget.clamp_page_size(link, KEY_SAMPLE_SIZE))
+    sample = providers.sample_size(conn.address, budget.clamp_page_size(conn, KEY_SAMPLE_SIZE))
     return search_queues(
-        link,
+        conn,
         sample=sample,
         seconds=seconds,
         look_seconds=SNAPSHOT_TIMEOUT_SECONDS,
         late_ms=OVERDUE_MS,
         one_node=True,
         known=known,
-        least_step=budget.clamp_page_size(link, KEYS_PER_SCAN),
+        least_step=budget.clamp_page_size(conn, KEYS_PER_SCAN),
     )
 
 
-def find_queues(link: RedisConnection) -> list[FoundQueues]:
+def find_queues(conn: RedisConnection) -> list[FoundQueues]:
     """Return the queues found in each database, without coverage information."""
-    return list(search(link).databases)
+    return list(search(conn).databases)
 
 
 def describe_skipped(
@@ -158,7 +158,7 @@ def describe_skipped(
 
 
 def sample_selected_queues(
-    link: RedisConnection,
+    conn: RedisConnection,
     found: QueueSearchResult,
     names: Collection[Queue] | None,
     wait: Callable[[], None],
@@ -170,7 +170,7 @@ def sample_selected_queues(
     Other queues keep their initial snapshot.
     """
     if names is None:
-        return sample_queues(link, found.databases, wait, repeats=repeats)
+        return sample_queues(conn, found.databases, wait, repeats=repeats)
     filtered_databases = (
         replace(
             database, queues=tuple(sample for sample in database.queues if sample.queue in names)
@@ -178,13 +178,13 @@ def sample_selected_queues(
         for database in found.databases
     )
     databases = [database for database in filtered_databases if database.queues]
-    examined = sample_queues(link, databases, wait, repeats=repeats) if databases else ()
+    examined = sample_queues(conn, databases, wait, repeats=repeats) if databases else ()
     others = (QueueSample(**asdict(sample)) for sample in found.queues if sample.queue not in names)
     return *examined, *(QueueSamples(sample, sample, is_examined=False) for sample in others)
 
 
 def sample_queues(
-    link: RedisConnection,
+    conn: RedisConnection,
     databases: Sequence[FoundQueues],
     wait: Callable[[], None],
     *,
@@ -195,14 +195,14 @@ def sample_queues(
     A queue that has just stopped or started growing is sampled a few more times to rule out a
     worker restart or a burst. See docs/decisions/checks.md#restarts-and-bursts.
     """
-    deadline = get_work_time(link) + RESAMPLE_TIMEOUT_SECONDS
+    deadline = get_work_time(conn) + RESAMPLE_TIMEOUT_SECONDS
     samplers = [
-        (database.db, _iter_samples(link, database, repeats=repeats)) for database in databases
+        (database.db, _iter_samples(conn, database, repeats=repeats)) for database in databases
     ]
 
     def sample() -> Iterator[QueueSamples]:
         for db, sampler in samplers:
-            with keyspace.using_database(link, db):
+            with keyspace.using_database(conn, db):
                 yield from next(sampler)
 
     def sample_until_stable() -> tuple[QueueSamples, ...]:
@@ -210,7 +210,7 @@ def sample_queues(
         wait()
         samples = tuple(sample())
         for _attempt in range(MAX_EXTRA_SAMPLES):
-            if get_work_time(link) > deadline or not any(
+            if get_work_time(conn) > deadline or not any(
                 pair.needs_another_sample for pair in samples
             ):
                 break
@@ -221,16 +221,16 @@ def sample_queues(
     if repeats:
         return sample_until_stable()
     with BullEventListener(
-        link, [snapshot for database in databases for snapshot in database.queues]
+        conn, [snapshot for database in databases for snapshot in database.queues]
     ) as listener:
         samples, published = sample_until_stable(), listener.collect_outcomes()
     return add_outcomes(
-        link, [replace(pair, published=published.get(pair.queue)) for pair in samples]
+        conn, [replace(pair, published=published.get(pair.queue)) for pair in samples]
     )
 
 
 def _iter_samples(
-    link: RedisConnection, database: FoundQueues, *, repeats: bool
+    conn: RedisConnection, database: FoundQueues, *, repeats: bool
 ) -> Iterator[Sequence[QueueSamples]]:
     """Sample a database on each `next()`. Yield () first, then each queue's last two samples."""
     before = {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in database.queues}
@@ -238,12 +238,12 @@ def _iter_samples(
     timed_queues = [snapshot.queue for snapshot in database.queues if snapshot.waiting][
         :QUEUE_BATCH_SIZE
     ]
-    before |= _take_snapshots(link, timed_queues)
+    before |= _take_snapshots(conn, timed_queues)
     started_at = time.monotonic()
     jobs, failures = read_both(
-        link,
-        lambda: _sample_busiest(link, database, before),
-        lambda: _read_failure_stats(link, database.queues),
+        conn,
+        lambda: _sample_busiest(conn, database, before),
+        lambda: _read_failure_stats(conn, database.queues),
     )
     yield ()
     stable_samples: list[QueueSamples] = []
@@ -256,7 +256,7 @@ def _iter_samples(
                 failures=failures.get(pair.queue),
                 seconds=seconds.get(pair.queue, 0.0),
             )
-            for pair in _resample(link, before, jobs, repeats=repeats)
+            for pair in _resample(conn, before, jobs, repeats=repeats)
         ]
         yield [*stable_samples, *samples]
         stable_samples += [pair for pair in samples if not pair.needs_another_sample]
@@ -266,7 +266,7 @@ def _iter_samples(
 
 
 def _resample(
-    link: RedisConnection,
+    conn: RedisConnection,
     before: Mapping[Queue, QueueSample],
     jobs: Mapping[Queue, Sequence[str]],
     *,
@@ -281,28 +281,28 @@ def _resample(
         if name in jobs or count_unfinished(snapshot.counts)
     }
     after = {queue: sample for queue, sample in before.items() if queue not in queues_to_refresh}
-    after |= _take_snapshots(link, tuple(queues_to_refresh))
+    after |= _take_snapshots(conn, tuple(queues_to_refresh))
     used_queues = sorted(
         filter(_is_used, after.values()), key=lambda snapshot: -count_unfinished(snapshot.counts)
     )
     try:
-        histories = observe_history.read_histories(link, used_queues, repeats=repeats)
+        histories = observe_history.read_histories(conn, used_queues, repeats=repeats)
     except RefusedError:  # reported by `left_out`; the samples are still usable
         histories = {}
     remaining = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
     while batch := dict(
         islice(remaining, QUEUE_BATCH_SIZE)
     ):  # job IDs for all queues would not fit in memory
-        after |= _sample_jobs(link, after, batch)
+        after |= _sample_jobs(conn, after, batch)
     samples = [
         QueueSamples(before[queue], sample, history=histories.get(queue), is_watched=repeats)
         for queue, sample in after.items()
     ]
-    return _add_standstill_details(link, samples)
+    return _add_standstill_details(conn, samples)
 
 
-def _take_snapshots(link: RedisConnection, names: Sequence[Queue]) -> dict[Queue, QueueSample]:
-    snapshots = queues.snapshot_queues(link, names, late_ms=OVERDUE_MS, are_likely=True)
+def _take_snapshots(conn: RedisConnection, names: Sequence[Queue]) -> dict[Queue, QueueSample]:
+    snapshots = queues.snapshot_queues(conn, names, late_ms=OVERDUE_MS, are_likely=True)
     return {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in snapshots}
 
 
@@ -311,26 +311,26 @@ def _is_used(queue: QueueSnapshot) -> bool:
 
 
 def _sample_busiest(
-    link: RedisConnection, database: FoundQueues, samples: dict[Queue, QueueSample]
+    conn: RedisConnection, database: FoundQueues, samples: dict[Queue, QueueSample]
 ) -> dict[Queue, list[str]]:
     """Add job samples to `samples`, busiest queues first, until time runs out.
 
     Returns:
         For each sampled queue, the job IDs found in the database's key sample.
     """
-    deadline = get_work_time(link) + SAMPLE_SECONDS
+    deadline = get_work_time(conn) + SAMPLE_SECONDS
     busiest = sorted(database.queues, key=lambda snapshot: -count_unfinished(snapshot.counts))
     jobs = _extract_job_ids(database.sample, [snapshot.queue for snapshot in busiest])
     sampled: dict[Queue, list[str]] = {}
     remaining = iter(jobs.items())
-    while get_work_time(link) < deadline and (batch := dict(islice(remaining, QUEUE_BATCH_SIZE))):
-        samples |= _sample_jobs(link, samples, batch)
+    while get_work_time(conn) < deadline and (batch := dict(islice(remaining, QUEUE_BATCH_SIZE))):
+        samples |= _sample_jobs(conn, samples, batch)
         sampled |= batch
     return sampled
 
 
 def _read_failure_stats(
-    link: RedisConnection, snapshots: Sequence[QueueSnapshot]
+    conn: RedisConnection, snapshots: Sequence[QueueSnapshot]
 ) -> dict[Queue, FailureStats]:
     """Return failure statistics for queues with at least `MIN_FAILED_JOBS` failed jobs."""
     failing = [
@@ -342,7 +342,7 @@ def _read_failure_stats(
     commands = [
         ("ZREVRANGE", candidate.queue.key("failed"), 0, 0, "WITHSCORES") for candidate in failing
     ]
-    (last_entries,), now_ms = observe_history.read_with_server_time(link, [commands])
+    (last_entries,), now_ms = observe_history.read_with_server_time(conn, [commands])
     last_failures = [
         entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last_entries
     ]
@@ -352,7 +352,7 @@ def _read_failure_stats(
         for queue, (job, _at) in zip(names, last_failures, strict=False)
     ]
     reasons, event_counts = read_both(
-        link, lambda: iter(budget.call_all(link, reads)), lambda: iter(_count_events(link, names))
+        conn, lambda: iter(budget.call_all(conn, reads)), lambda: iter(_count_events(conn, names))
     )
     failures = {}
     for candidate, (_job, failed_ms) in zip(failing, last_failures, strict=True):
@@ -370,25 +370,25 @@ def _read_failure_stats(
     return failures
 
 
-def _count_events(link: RedisConnection, names: Sequence[Queue]) -> list[Counter[str]]:
+def _count_events(conn: RedisConnection, names: Sequence[Queue]) -> list[Counter[str]]:
     """Count the latest events of each queue by kind."""
-    latest = events.read_latest_events(link, names, FAILURE_RATE_EVENT_COUNT)
+    latest = events.read_latest_events(conn, names, FAILURE_RATE_EVENT_COUNT)
     return [Counter(event.kind for event in queue_events or ()) for queue_events in latest]
 
 
 def _add_standstill_details(
-    link: RedisConnection, samples: Sequence[QueueSamples]
+    conn: RedisConnection, samples: Sequence[QueueSamples]
 ) -> list[QueueSamples]:
     """Add `StuckQueueTimes` to queues that are stuck or have unlocked active jobs."""
     stuck = [pair for pair in samples if pair.is_stuck or pair.after.unlocked]
     if not stuck:
         return [*samples]
-    replies = read_batches(link, (_build_standstill_commands(pair.queue) for pair in stuck))
+    replies = read_batches(conn, (_build_standstill_commands(pair.queue) for pair in stuck))
     newest = [
         (pair.queue, decode_strings(reply[2])) for pair, reply in zip(stuck, replies, strict=True)
     ]
     start_replies, now_ms = observe_history.read_with_server_time(
-        link, [[("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest]
+        conn, [[("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest]
     )
     standstills = {
         pair.queue: _parse_standstill(pair, reply, start_times, now_ms)
@@ -456,7 +456,7 @@ def _build_job_commands(queue: Queue, ends: int) -> tuple[Command, ...]:
 
 
 def _find_custom_ids(
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     listed_ids: Collection[str],
     other_ids: Collection[str],
@@ -473,7 +473,7 @@ def _find_custom_ids(
         if HighestJobIds.from_ids((job.encode(),)).given > counter
     ]
     options = (
-        execute_pipeline(link, [("HGET", queue.key(job), "opts") for job in high_ids])
+        execute_pipeline(conn, [("HGET", queue.key(job), "opts") for job in high_ids])
         if high_ids
         else ()
     )
@@ -489,13 +489,13 @@ def _find_custom_ids(
 
 
 def _sample_jobs(
-    link: RedisConnection,
+    conn: RedisConnection,
     snapshots: Mapping[Queue, QueueSample],
     jobs: Mapping[Queue, Sequence[str]],
 ) -> dict[Queue, QueueSample]:
     """Sample jobs from several queues. `jobs` contains the IDs found so far."""
-    ends = providers.sample_size(link.address, WAITING_SAMPLE_SIZE)
-    replies = execute_batches(link, (_build_job_commands(queue, ends) for queue in jobs))
+    ends = providers.sample_size(conn.address, WAITING_SAMPLE_SIZE)
+    replies = execute_batches(conn, (_build_job_commands(queue, ends) for queue in jobs))
     queued_jobs: dict[Queue, frozenset[str]] = {}
 
     def build_sample(entry: tuple[Queue, Sequence[Reply]]) -> QueueSample:
@@ -505,7 +505,7 @@ def _sample_jobs(
         listed_ids = {*head, *tail, *active, *completed, *failed}
         ids = {*listed_ids, *jobs[queue]}
         ids -= _find_custom_ids(
-            link, queue, listed_ids, other_ids=jobs[queue], counter=as_int(counter)
+            conn, queue, listed_ids, other_ids=jobs[queue], counter=as_int(counter)
         )
         return replace(
             snapshots[queue],
@@ -517,12 +517,12 @@ def _sample_jobs(
             is_checked=stalled_check == 1,
         )
 
-    samples = map_interleaved(link, build_sample, zip(jobs, replies, strict=True))
+    samples = map_interleaved(conn, build_sample, zip(jobs, replies, strict=True))
     active_jobs = [sample.active or frozenset() for sample in samples]
     locks, hashes = read_both(
-        link,
-        lambda: _find_missing_keys(link, samples, active_jobs, ":lock"),
-        lambda: _find_missing_keys(link, samples, [queued_jobs[queue] for queue in jobs], ""),
+        conn,
+        lambda: _find_missing_keys(conn, samples, active_jobs, ":lock"),
+        lambda: _find_missing_keys(conn, samples, [queued_jobs[queue] for queue in jobs], ""),
     )
     return {
         sample.queue: replace(sample, unlocked=unlocked - missing, missing=missing)
@@ -531,7 +531,7 @@ def _sample_jobs(
 
 
 def _find_missing_keys(
-    link: RedisConnection, samples: Sequence[QueueSample], jobs: Sequence[frozenset[str]], part: str
+    conn: RedisConnection, samples: Sequence[QueueSample], jobs: Sequence[frozenset[str]], part: str
 ) -> list[frozenset[str]]:
     """Return each queue's job IDs whose `<id><part>` key is missing."""
     # A single EXISTS per queue usually confirms that all keys exist. If not, check each key.
@@ -544,11 +544,11 @@ def _find_missing_keys(
             ("EXISTS", *(samples[index].queue.key(job + part) for job in jobs[index]))
             for index in batch
         ]
-        for index, existing_keys in zip(batch, link.call_all(commands), strict=True):
+        for index, existing_keys in zip(batch, conn.call_all(commands), strict=True):
             if existing_keys == len(jobs[index]):
                 jobs[index] = frozenset()
     existing = read_batches(
-        link,
+        conn,
         (
             [("EXISTS", sample.queue.key(job + part)) for job in ids]
             for sample, ids in zip(samples, jobs, strict=True)

@@ -37,10 +37,10 @@ class SamplingScope(Struct, frozen=True):
 class QueueSelector(Protocol):
     """Selects the queues to examine based on job events. Implemented by `watch`."""
 
-    def focus(self, link: RedisConnection, glance: MasterSnapshot) -> SamplingScope:
+    def focus(self, conn: RedisConnection, glance: MasterSnapshot) -> SamplingScope:
         """Select the queues to examine. The selection is ignored during a full scan."""
 
-    def catch_up(self, link: RedisConnection) -> None:
+    def catch_up(self, conn: RedisConnection) -> None:
         """Process the events that arrived while the master was being sampled."""
 
 

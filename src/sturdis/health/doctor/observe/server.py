@@ -90,8 +90,8 @@ def sample_server(
     if not routine.repeats:  # a single run may check keys for longer
         life_seconds += key_check.SMALL_SERVER_CHECK_BUDGET.seconds
     try:
-        with RedisConnection(address, life_seconds=life_seconds) as link:
-            activity = _sample_activity(link, _SampleInterval(link, seconds, turns), routine)
+        with RedisConnection(address, life_seconds=life_seconds) as conn:
+            activity = _sample_activity(conn, _SampleInterval(conn, seconds, turns), routine)
     except TargetError as error:
         if error.code == "target.silent" and not routine.repeats:
             return SamplingTimeout(f"the queues could not be read: {error.why}")
@@ -104,7 +104,7 @@ def sample_server(
 
 
 def _sample_queues(
-    link: RedisConnection,
+    conn: RedisConnection,
     search: QueueSearchResult,
     snapshot: MasterSnapshot,
     interval: "_SampleInterval",
@@ -117,20 +117,20 @@ def _sample_queues(
     """Examine all queues, or only the queues selected by `watch` or `--queue`."""
     selector = routine.guide
     repeats = routine.repeats
-    scope = selector.focus(link, snapshot) if selector else None
+    scope = selector.focus(conn, snapshot) if selector else None
     names = scope.queues if scope and search.is_glance else None
     if routine.queue_names:
         names = routine.select_named_queues(search.queues)
-    check, memory = key_check.check_sample(link, search, names, routine)
+    check, memory = key_check.check_sample(conn, search, names, routine)
     queues = client.call_or_unavailable(
         lambda: observe_queues.sample_selected_queues(
-            link, search, names, interval.wait, repeats=repeats
+            conn, search, names, interval.wait, repeats=repeats
         )
     )
     if scope and scope.is_timed and not interval.has_waited:
         interval.wait()
     if selector and interval.has_waited:
-        selector.catch_up(link)
+        selector.catch_up(conn)
     return queues, memory, check
 
 
@@ -140,20 +140,20 @@ _LOADING_MESSAGE = (
 
 
 def _sample_activity(
-    link: RedisConnection, interval: "_SampleInterval", routine: DoctorSession
+    conn: RedisConnection, interval: "_SampleInterval", routine: DoctorSession
 ) -> ServerActivity | Unavailable:
-    before = read_counters(link)
+    before = read_counters(conn)
     if isinstance(before, Unavailable):
         return before
     if before.get("loading") == "1":
         return Unavailable(_LOADING_MESSAGE)
     started_at = time.monotonic()
     read_at = time.time()
-    clients = partial(list_clients, link)
+    clients = partial(list_clients, conn)
     earlier = clients()
     if not routine.repeats:
         interval.track_disconnects(earlier)
-    search = client.call_or_unavailable(lambda: observe_queues.search(link, known=routine.known))
+    search = client.call_or_unavailable(lambda: observe_queues.search(conn, known=routine.known))
     queues: Sequence[QueueSamples] | Unavailable
     memory: Sequence[MemoryShare] | Unavailable
     check: KeyCheck | Unavailable
@@ -165,10 +165,10 @@ def _sample_activity(
         coverage = search.coverage
         snapshot = MasterSnapshot(read_at, before, earlier, search.queues)
         queues, memory, check = _sample_queues(
-            link, search, snapshot, interval=interval, routine=routine
+            conn, search, snapshot, interval=interval, routine=routine
         )
     after, latest = (
-        read_both(link, lambda: read_counters(link), clients)
+        read_both(conn, lambda: read_counters(conn), clients)
         if interval.has_waited
         else (before, earlier)
     )
@@ -182,7 +182,7 @@ def _sample_activity(
         before=before,
         after=before if isinstance(after, Unavailable) else after,
         disk_samples=interval.disk_samples,
-        latencies=_parse_latencies(link.call("LATENCY", "LATEST"), int(time.time())),
+        latencies=_parse_latencies(conn.call("LATENCY", "LATEST"), int(time.time())),
         clients=latest,
         queues=queues,
         memory=memory,
@@ -191,24 +191,24 @@ def _sample_activity(
         if isinstance(search, Unavailable) or isinstance(queues, Unavailable)
         else observe_queues.describe_skipped(search.databases, queues, coverage),
         coverage=coverage,
-        denials=() if isinstance(after, Unavailable) else _read_acl_denials(link, after),
+        denials=() if isinstance(after, Unavailable) else _read_acl_denials(conn, after),
         flushes=_count_flushes(before if isinstance(after, Unavailable) else after),
-        skipped_at_start=_read_aof_replay_denials(link, before),
-        denied_to_default=_find_default_user_denials(link, before, queues),
+        skipped_at_start=_read_aof_replay_denials(conn, before),
+        denied_to_default=_find_default_user_denials(conn, before, queues),
         load=interval.load,
         reconnects=observe_activity.track_reconnects(earlier, latest, clients) if has_time else (),
         repeats=routine.repeats,
     )
-    return add_job_sizes(link, interval.add_disconnects(activity))
+    return add_job_sizes(conn, interval.add_disconnects(activity))
 
 
 class _SampleInterval:
     """Measures disk activity and server load while waiting between two queue samples."""
 
     def __init__(
-        self, link: RedisConnection, seconds: float, turns: Callable[[], int | None]
+        self, conn: RedisConnection, seconds: float, turns: Callable[[], int | None]
     ) -> None:
-        self._link = link
+        self._conn = conn
         self._seconds = seconds
         self._count_fsync_waits = turns
         self.disk_samples: list[DiskSample] = []
@@ -218,10 +218,10 @@ class _SampleInterval:
 
     def track_disconnects(self, clients: Sequence[ClientConnection] | Unavailable) -> None:
         """Enable connection polling during waits, unless it would be too expensive."""
-        if isinstance(clients, Unavailable) or providers.is_billed_per_command(self._link.address):
+        if isinstance(clients, Unavailable) or providers.is_billed_per_command(self._conn.address):
             return
         if len(clients) <= observe_activity.MAX_TRACKED_CONNECTIONS:
-            fetch_clients = partial(list_clients, self._link)
+            fetch_clients = partial(list_clients, self._conn)
             self._disconnect_tracker = observe_activity.DisconnectTracker(clients, fetch_clients)
 
     @property
@@ -247,27 +247,27 @@ class _SampleInterval:
         if samples_disk:
             probes.append(self._record_disk_sample)
         for _ in _tick_until(time.monotonic() + self._seconds):
-            map_interleaved(self._link, operator.call, probes)
+            map_interleaved(self._conn, operator.call, probes)
 
     def _record_disk_sample(self) -> None:
-        self.disk_samples.append(_sample_disk(self._link, self._count_fsync_waits))
+        self.disk_samples.append(_sample_disk(self._conn, self._count_fsync_waits))
 
     def wait(self) -> None:
         """Wait between two samples, measuring disk and load unless the load is already known."""
-        link = self._link
+        conn = self._conn
         self.has_waited = True
         if self.load is not None:
             self._poll(samples_disk=False)
             return
         started_at = time.monotonic()
-        before = read_counters(link)
+        before = read_counters(conn)
         # Metered services expose no disk statistics.
-        self._poll(samples_disk=not providers.is_billed_per_command(link.address))
-        after = read_counters(link)
+        self._poll(samples_disk=not providers.is_billed_per_command(conn.address))
+        after = read_counters(conn)
         seconds = time.monotonic() - started_at
         if not (isinstance(before, Unavailable) or isinstance(after, Unavailable)):
             self.load = ServerLoadSample(
-                seconds, before, after, observe_activity.read_slow_commands(link, after)
+                seconds, before, after, observe_activity.read_slow_commands(conn, after)
             )
 
 
@@ -279,23 +279,23 @@ def _count_flushes(info: Mapping[str, str]) -> dict[str, int]:
     return {name: calls for name in names if (calls := infos.sum_command_stats(info, name))}
 
 
-def read_counters(link: RedisConnection) -> Mapping[str, str] | Unavailable:
+def read_counters(conn: RedisConnection) -> Mapping[str, str] | Unavailable:
     """Read INFO and commandstats in a single pipeline to get consistent counts."""
-    info_reply, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
+    info_reply, commands = conn.call_all([("INFO",), ("INFO", "commandstats")])
     if isinstance(info_reply, ErrorReply):
         return Unavailable(f"INFO is refused: {info_reply.text}")
     fields = infos.parse(as_text(info_reply))
-    budget.record_info(link, fields)
+    budget.record_info(conn, fields)
     return fields | infos.parse(as_text(commands))
 
 
 MAX_ACL_LOG_ENTRIES = 32
 
 
-def _read_acl_denials(link: RedisConnection, info: Mapping[str, str]) -> tuple[AclDenial, ...]:
+def _read_acl_denials(conn: RedisConnection, info: Mapping[str, str]) -> tuple[AclDenial, ...]:
     if not any(infos.get_error_count(info, word) for word in ("WRONGPASS", "NOPERM", "ERR")):
         return ()  # within a script, a denial counts as ERR
-    log, users = link.call_all([("ACL", "LOG", MAX_ACL_LOG_ENTRIES), ("ACL", "USERS")])
+    log, users = conn.call_all([("ACL", "LOG", MAX_ACL_LOG_ENTRIES), ("ACL", "USERS")])
     entries = log if isinstance(log, tuple) else ()
     # Ignore denials of Sturdis's own commands, which are unrelated to the application.
     own_name = f" name={infos.CLIENT_NAME} "
@@ -314,11 +314,11 @@ AOF_CLIENT_PREFIX = "id=18446744073709551615 "
 
 
 def _read_aof_replay_denials(
-    link: RedisConnection, info: Mapping[str, str]
+    conn: RedisConnection, info: Mapping[str, str]
 ) -> tuple[AclDenial, ...] | Unavailable:
     if not infos.get_int_field(info, "unexpected_error_replies"):
         return ()
-    log = link.call("ACL", "LOG", 1 << 16)  # read everything, since these entries are the oldest
+    log = conn.call("ACL", "LOG", 1 << 16)  # read everything, since these entries are the oldest
     if not isinstance(log, tuple):
         return Unavailable(f"ACL LOG is refused: {as_text(log)}")
     entries = (entry for entry in log if isinstance(entry, tuple))
@@ -343,10 +343,10 @@ MAX_DRY_RUN_QUEUES = 100
 
 
 def _find_default_user_denials(
-    link: RedisConnection, info: Mapping[str, str], queues: Sequence[QueueSamples] | Unavailable
+    conn: RedisConnection, info: Mapping[str, str], queues: Sequence[QueueSamples] | Unavailable
 ) -> tuple[str, ...]:
     """Return the queue writes denied to the `default` user, when logged in as another user."""
-    if isinstance(queues, Unavailable) or not queues or link.address.username in (None, "default"):
+    if isinstance(queues, Unavailable) or not queues or conn.address.username in (None, "default"):
         return ()
     if not transactions.has_aof_acl_bug(info):
         return ()
@@ -355,9 +355,9 @@ def _find_default_user_denials(
     for name, *args in map(str.split, BULLMQ_WRITE_COMMANDS):
         commands.append((name, keys[0], *(keys[0] if word == "KEY" else word for word in args)))
     dry_runs = [("ACL", "DRYRUN", "default", *command) for command in commands]
-    if isinstance(link.call(*dry_runs[0]), ErrorReply):  # no permission, or Redis 6
+    if isinstance(conn.call(*dry_runs[0]), ErrorReply):  # no permission, or Redis 6
         return ()
-    results = zip(commands, link.call_all(dry_runs), strict=True)
+    results = zip(commands, conn.call_all(dry_runs), strict=True)
     denied = (
         str(command[0]) for command, reply in results if type(reply) is bytes and reply != b"OK"
     )
@@ -391,9 +391,9 @@ def _tick_until(deadline: float) -> Iterator[None]:
             return
 
 
-def _sample_disk(link: RedisConnection, turns: Callable[[], int | None]) -> DiskSample:
+def _sample_disk(conn: RedisConnection, turns: Callable[[], int | None]) -> DiskSample:
     count = turns()
-    reply = client.info(link, "persistence")
+    reply = client.info(conn, "persistence")
     info = {} if isinstance(reply, Unavailable) else reply
     return DiskSample(
         at=time.monotonic(),
@@ -403,9 +403,9 @@ def _sample_disk(link: RedisConnection, turns: Callable[[], int | None]) -> Disk
     )
 
 
-def list_clients(link: RedisConnection) -> Sequence[ClientConnection] | Unavailable:
+def list_clients(conn: RedisConnection) -> Sequence[ClientConnection] | Unavailable:
     """Return the server's connections."""
-    return _parse_client_list(budget.call_all(link, [("CLIENT", "LIST")])[0], link.db)
+    return _parse_client_list(budget.call_all(conn, [("CLIENT", "LIST")])[0], conn.db)
 
 
 def _parse_client_list(reply: Reply, own_db: int) -> tuple[ClientConnection, ...] | Unavailable:

@@ -34,19 +34,19 @@ def _count_bytes(client: ClientConnection) -> int:
 def describe_client(client: ClientConnection) -> str:
     """Describe a connection, and why the server buffers data for it."""
     name = f" ({make_printable(client.name)})" if client.name else ""
-    place = f"at {client.address}{name}"
+    location = f"at {client.address}{name}"
     if MONITOR_FLAG in client.flags:
-        return f"the client {place} is running MONITOR"
+        return f"the client {location} is running MONITOR"
     if REPLICA_FLAG in client.flags:
-        return f"the replica {place} is not keeping up with the writes"
+        return f"the replica {location} is not keeping up with the writes"
     if client.queued > client.pending:
         if client.is_blocked:
             command = make_printable(client.command.upper())
-            return f"the client {place} has commands waiting behind a blocking {command}"
-        return f"the client {place} is sending a large command or pipeline"
+            return f"the client {location} has commands waiting behind a blocking {command}"
+        return f"the client {location} is sending a large command or pipeline"
     if SUBSCRIBER_FLAG in client.flags:
-        return f"the subscriber {place} is not reading its messages"
-    return f"the client {place} is not reading its replies"
+        return f"the subscriber {location} is not reading its messages"
+    return f"the client {location} is not reading its replies"
 
 
 def describe_buffer(client: ClientConnection) -> str:

@@ -45,7 +45,7 @@ class FailedFlows:
         result = list(findings)
         queues = {queue.name: queue for queue in self._queues.values()}
         indexes = {
-            finding.place: index
+            finding.queue_label: index
             for index, finding in enumerate(findings)
             if has_trait(finding.id, FindingTrait.EXPLAINS_FAILURES) and not finding.is_over
         }
@@ -56,12 +56,16 @@ class FailedFlows:
             if problem.kind is ProblemKind.CHILD_FAILED
         }
         for index, finding in enumerate(findings):
-            if (place := awaited_queues.get((finding.place, finding.kind), "")) in indexes:
-                cause_id = findings[indexes[place]].id
-                result[index] = replace(finding, caused_by=cause_id, cause_place=place)
-            if finding.id != "jobs.failing" or not (chain := self._trace(queues[finding.place])):
+            if (
+                queue_label := awaited_queues.get((finding.queue_label, finding.kind), "")
+            ) in indexes:
+                cause_id = findings[indexes[queue_label]].id
+                result[index] = replace(finding, caused_by=cause_id, cause_place=queue_label)
+            if finding.id != "jobs.failing" or not (
+                chain := self._trace(queues[finding.queue_label])
+            ):
                 continue
-            queue = queues[finding.place]
+            queue = queues[finding.queue_label]
             result[index] = finding.with_explanation(self.explain(queue, finding.explanation))
             if finding.is_over or not self._fails_mostly_by_children(queue):
                 continue
@@ -78,7 +82,9 @@ class FailedFlows:
             own_steps = [step for step in main.steps if step.commands not in commands]
             result[cause] = main.revise(steps=dict.fromkeys((*own_steps, *steps)))
             for index in parents:
-                result[index] = replace(result[index], caused_by=main.id, cause_place=main.place)
+                result[index] = replace(
+                    result[index], caused_by=main.id, cause_place=main.queue_label
+                )
         return result
 
     def explain(self, queue: QueueSamples, explanation: Explanation) -> Explanation:

@@ -131,7 +131,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     )
     yield from [cause] if cause else _describe_normal_load(load, costs, activity)
     for diagnosis in _diagnose_blocking_commands(load, activity, commands):
-        if not isinstance(cause, Diagnosis) or diagnosis.place != cause.place:
+        if not isinstance(cause, Diagnosis) or diagnosis.queue_label != cause.queue_label:
             yield diagnosis
 
 

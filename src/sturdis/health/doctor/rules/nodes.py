@@ -115,7 +115,7 @@ def blame_hung_clients(
     }
     return [
         replace(finding.with_causes_of(cause), caused_by=cause.id)
-        if (cause := causes.get((finding.id, finding.place)))
+        if (cause := causes.get((finding.id, finding.queue_label)))
         else finding
         for finding in findings
     ]

@@ -416,7 +416,7 @@ def is_already_reported(
     ]
     new = [loss for loss in notice.finding.losses if loss.subject not in notified]
     for loss in new:
-        matching_events = (event for event in recent if event.finding.place in loss.places)
+        matching_events = (event for event in recent if event.finding.queue_label in loss.places)
         if not any(loss.at <= event.at + MAX_DETECTION_LAG_SECONDS for event in matching_events):
             return False
     return bool(notice.kind == "problem" and new)
@@ -438,11 +438,11 @@ def throttle_event(
         logger.debug("%s: not sent, because it was sent too often in the last hour", event.id)
         return None
     logger.debug(
-        "%s on %s: to be sent, lost_jobs=%d", event.id, event.place or "the server", lost_jobs
+        "%s on %s: to be sent, lost_jobs=%d", event.id, event.queue_label or "the server", lost_jobs
     )
     note = THROTTLE_MESSAGE if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
     return Notice(kind="event", at=at, finding=event, note=note, lost_jobs=lost_jobs)
 
 
 def _get_event_type(event: Diagnosis) -> tuple[str, Severity, str]:
-    return event.id, event.severity, event.place
+    return event.id, event.severity, event.queue_label

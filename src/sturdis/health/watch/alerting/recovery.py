@@ -33,7 +33,7 @@ _PHRASES_BY_CHECK = {check.id: check.promise for check in CHECKS}
 
 def describe_missing_evidence(finding: Diagnosis, round_: CheckRound) -> str:
     """Return a resolution note if a finding ended because what it was about has disappeared."""
-    queue = round_.queues.get(finding.place)
+    queue = round_.queues.get(finding.queue_label)
     if queue is None:
         return notices.QUEUE_GONE_NOTE if finding.queue and round_.has_all_queues else ""
     # A running producer recreates a deleted queue, but only records its version at startup.
@@ -51,7 +51,7 @@ def describe_recovery(finding: Diagnosis, doubt: str, round_: CheckRound) -> str
         return ""
     if doubt in _UNCONFIRMED_FIX_PHRASES:
         return _UNCONFIRMED_FIX_PHRASES[doubt]
-    queue = round_.queues.get(finding.place)
+    queue = round_.queues.get(finding.queue_label)
     has_no_workers = queue and round_.can_list_all_workers(queue) and not round_.get_workers(queue)
     if finding.id == "workers.none" and has_no_workers:
         return "jobs were picked up, but the workers have disconnected again"

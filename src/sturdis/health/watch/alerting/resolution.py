@@ -53,10 +53,10 @@ def update_incident_counts(
     counts: IncidentCounts | None, finding: Diagnosis, round_: CheckRound
 ) -> IncidentCounts | None:
     """Add a check's job outcomes to the counts. Return None until the queue has been read."""
-    queue = round_.queues.get(finding.place)
+    queue = round_.queues.get(finding.queue_label)
     if queue is None:
         return counts
-    activity = round_.activity.get(finding.place, QueueActivity())
+    activity = round_.activity.get(finding.queue_label, QueueActivity())
     stored_failures = queue.failed_jobs
     recent = activity.recent
     if counts is None:
@@ -69,7 +69,7 @@ def update_incident_counts(
     has_job_names = counts.job_names and finding.job_names
     # Later checks have more accurate errors and end times for the same failures.
     latest_affected = (
-        round_.affected.get(finding.place, ()) if finding.id in FAILURE_FINDING_IDS else ()
+        round_.affected.get(finding.queue_label, ()) if finding.id in FAILURE_FINDING_IDS else ()
     )
     affected = {(jobs.name, jobs.since): jobs for jobs in (*counts.affected, *latest_affected)}
     return replace(
@@ -90,7 +90,7 @@ def add_incident_summary(
 ) -> Notice:
     """Add a summary of failed, dropped and unfinished jobs to a resolution notice."""
     finding = end.finding
-    queue = round_.queues.get(finding.place)
+    queue = round_.queues.get(finding.queue_label)
     stored_failures = queue.failed_jobs if queue else 0
     # With a removeOnFail limit the `failed` set stops growing, so the events count too.
     failed = max(counts.failed, counts.most_kept - counts.kept_before)
@@ -150,7 +150,7 @@ def _describe_queue_state(queue: QueueSamples, round_: CheckRound) -> str:
 def _describe_pending_retries(finding: Diagnosis, queue: QueueSamples, round_: CheckRound) -> str:
     if finding.id not in FAILURE_FINDING_IDS:
         return ""
-    retrying = round_.activity.get(finding.place, QueueActivity()).retrying
+    retrying = round_.activity.get(finding.queue_label, QueueActivity()).retrying
     if retrying is None and (delayed := queue.after.counts.get("delayed")):
         return (
             f"{format_jobs_with_verb(delayed)} delayed, "

@@ -68,10 +68,10 @@ def apply_alert_rules(
     """
     by_queue: dict[str, list[Diagnosis]] = defaultdict(list)
     for finding in round_.diagnoses.found:
-        by_queue[finding.place].append(finding)
+        by_queue[finding.queue_label].append(finding)
     incidents: dict[str, dict[str, Diagnosis]] = defaultdict(dict)
     for finding in notified:
-        incidents[finding.place][get_symptom(finding)] = finding
+        incidents[finding.queue_label][get_symptom(finding)] = finding
 
     activity = {}
     unusual = []
@@ -209,7 +209,7 @@ def diagnose_missing_queue(
         now=now,
         every=counter.every,
         commands=commands,
-        notified={finding.id: finding for finding in notified if finding.place == str(queue)},
+        notified={finding.id: finding for finding in notified if finding.queue_label == str(queue)},
         workers=None,
         is_server_stopped=False,
     )

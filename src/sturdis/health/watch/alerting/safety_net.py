@@ -66,8 +66,8 @@ def collect_critical_findings(
     """Combine the `current` critical findings with `earlier` findings for idle queues."""
     findings = [finding for finding in current if finding.severity is Severity.CRITICAL]
     for finding in earlier:
-        queue = round_.queues.get(finding.place)
-        activity = round_.activity.get(finding.place)
+        queue = round_.queues.get(finding.queue_label)
+        activity = round_.activity.get(finding.queue_label)
         if queue and activity and not queue.is_examined and not activity.started:
             findings.append(finding)
     return findings
@@ -75,10 +75,10 @@ def collect_critical_findings(
 
 def exclude_alerted(findings: Iterable[Diagnosis], alerts: Iterable[Diagnosis]) -> list[Diagnosis]:
     """Return one finding for each symptom and queue that has no alert."""
-    covered = {(get_symptom(alert), alert.place) for alert in alerts}
+    covered = {(get_symptom(alert), alert.queue_label) for alert in alerts}
     uncovered = []
     for finding in findings:
-        if (key := (get_symptom(finding), finding.place)) not in covered:
+        if (key := (get_symptom(finding), finding.queue_label)) not in covered:
             covered.add(key)
             uncovered.append(finding)
     return uncovered

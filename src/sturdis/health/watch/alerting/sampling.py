@@ -127,7 +127,7 @@ def estimate_mean_commands(first: CheckRound, commands: int) -> int:
     base_commands = COMMANDS_PER_MASTER * len(first.masters) + COMMANDS_PER_QUEUE * len(
         first.queues
     )
-    affected_queues = {finding.place for finding in first.diagnoses.found if finding.queue}
+    affected_queues = {finding.queue_label for finding in first.diagnoses.found if finding.queue}
     sample_commands = COMMANDS_PER_SAMPLE * len(affected_queues)
     return min(commands, round(base_commands + sample_commands + commands / FULL_SAMPLE_INTERVAL))
 

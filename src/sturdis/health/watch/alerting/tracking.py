@@ -168,7 +168,7 @@ def update_tracked_findings(
                 entry = _mark_notified(entry, round_.at)
         else:
             entry = _record_absence(tracked[key], round_)
-            if entry and entry.finding.place in emptied:
+            if entry and entry.finding.queue_label in emptied:
                 entry = replace(entry, is_deleted=True)
             if entry and entry.notified_urgency and _is_resolved(entry, round_):
                 _log(entry, "resolved")
@@ -192,7 +192,7 @@ def _is_resolved(tracked: TrackedFinding, round_: CheckRound) -> bool:
 
 def _log(tracked: TrackedFinding, decision: str) -> None:
     logger.debug(
-        "%s on %s: %s", tracked.finding.id, tracked.finding.place or "the server", decision
+        "%s on %s: %s", tracked.finding.id, tracked.finding.queue_label or "the server", decision
     )
 
 
@@ -201,13 +201,13 @@ def _index_findings(
 ) -> dict[str, Diagnosis]:
     """Index findings by key. A symptom keeps its key even if its cause changes."""
     by_urgency = sorted(tracked.items(), key=lambda item: item[1].notified_urgency)
-    keys = {(get_symptom(old.finding), old.finding.place): key for key, old in by_urgency}
+    keys = {(get_symptom(old.finding), old.finding.queue_label): key for key, old in by_urgency}
     current: dict[str, Diagnosis] = {}
     for finding in findings:
         key = get_finding_key(finding)
         symptom = get_symptom(finding)
         if symptom in (notices.WAITING_SYMPTOM, notices.FAILING_SYMPTOM):
-            key = keys.setdefault((symptom, finding.place), key)
+            key = keys.setdefault((symptom, finding.queue_label), key)
         current[key] = _merge_findings(current[key], finding) if key in current else finding
     return current
 
@@ -220,8 +220,8 @@ def _add_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Notic
     others = [
         finding.what
         for finding in still_open
-        if (finding.place or finding.id, finding.node)
-        == (resolved_finding.place or resolved_finding.id, resolved_finding.node)
+        if (finding.queue_label or finding.id, finding.node)
+        == (resolved_finding.queue_label or resolved_finding.id, resolved_finding.node)
         and is_problem(finding)
     ]
     if not others:
@@ -357,7 +357,7 @@ def _has_eased(tracked: TrackedFinding, round_: CheckRound) -> bool:
         return False
     # A failure rate varies by chance, but an outage clearly ends when jobs are started again.
     if finding.queue:
-        activity = round_.activity.get(finding.place, QueueActivity())
+        activity = round_.activity.get(finding.queue_label, QueueActivity())
         if finding.id != BACKLOG_FINDING_ID or not activity.started:
             return False
     checks = CONFIRMATION_CHECKS if finding.queue else DEESCALATION_CHECKS
@@ -422,7 +422,7 @@ def _get_confirmed_subjects(
 
 
 def _is_certain(finding: Diagnosis, round_: CheckRound) -> bool:
-    return (get_symptom(finding), finding.place) in round_.certain
+    return (get_symptom(finding), finding.queue_label) in round_.certain
 
 
 def _get_due_notice_kind(
@@ -469,9 +469,9 @@ def _record_absence(tracked: TrackedFinding, round_: CheckRound) -> TrackedFindi
         tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLING_BLIND_SPOTS)
 
     # Some findings can disappear without a fix. If there are jobs to run, wait for their outcome.
-    has_lapsed = tracked.has_lapsed or (get_symptom(finding), finding.place) in round_.lapsed
+    has_lapsed = tracked.has_lapsed or (get_symptom(finding), finding.queue_label) in round_.lapsed
     needs_evidence = finding.id in UNCONFIRMED_FIX_NOTES and not tracked.is_cured and not has_lapsed
-    queue = round_.queues.get(finding.place)
+    queue = round_.queues.get(finding.queue_label)
     if queue and needs_evidence:
         tracked = replace(tracked, is_cured=_has_recovered(tracked, queue, round_))
         has_work = queue.after.waiting or queue.after.held or queue.after.counts.get("active")
@@ -493,7 +493,7 @@ def _has_recovered(tracked: TrackedFinding, queue: QueueSamples, round_: CheckRo
     """Return whether the queue resumed, started or completed a job, as the finding requires."""
     finding = tracked.finding
     history = queue.history or RecentQueueHistory()
-    activity = round_.activity.get(finding.place, QueueActivity())
+    activity = round_.activity.get(finding.queue_label, QueueActivity())
     if UNCONFIRMED_FIX_NOTES[finding.id] == notices.STILL_PAUSED_NOTE:
         return not queue.after.is_paused
     if UNCONFIRMED_FIX_NOTES[finding.id] == notices.NOT_COMPLETED_NOTE:

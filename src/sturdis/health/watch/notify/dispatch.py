@@ -317,15 +317,15 @@ class Dispatcher:
         if not batch.notices:
             state.incidents[key].pop(batch.incident, None)
             return
-        done = set(batch.notices)
-        state.outbox[key] = [notice for notice in state.outbox[key] if notice not in done]
+        delivered = set(batch.notices)
+        state.outbox[key] = [notice for notice in state.outbox[key] if notice not in delivered]
         if batch.incident:
             state.incidents[key][batch.incident] = batch.dedup_key
         if batch.is_discarded:
-            count = pluralize(len(done), "notification")
+            count = pluralize(len(delivered), "notification")
             self._warn(f"discarded {count} that {destination.name} rejects even when shortened")
         else:
-            logger.debug("%s: delivered, notices=%d", destination.name, len(done))
+            logger.debug("%s: delivered, notices=%d", destination.name, len(delivered))
 
     def _save(self) -> None:
         try:

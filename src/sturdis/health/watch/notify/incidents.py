@@ -27,8 +27,8 @@ _LEGACY_PREFIX = "finding"
 def _format_incident_name(finding: Diagnosis, level: int) -> str:
     if level not in PROBLEM_URGENCY_LEVELS:
         return RISKS_INCIDENT
-    if finding.place:
-        return f"queue {finding.place} {level}"
+    if finding.queue_label:
+        return f"queue {finding.queue_label} {level}"
     part = next(
         (part for part in SERVER_CATEGORIES if finding.id.startswith(part)), SERVER_CATEGORIES[-1]
     )

@@ -127,7 +127,7 @@ class AlertMessage(Struct, frozen=True, dict=True):
     @property
     def link(self) -> str:
         """The dashboard URL, if any, filtered by queue if all notices are about one queue."""
-        locations = {notice.finding.place for notice in self.notices}
+        locations = {notice.finding.queue_label for notice in self.notices}
         if not self.page or len(locations) > 1 or "" in locations:
             return self.page
         query = urlencode({"queue": locations.pop()}, errors="replace")

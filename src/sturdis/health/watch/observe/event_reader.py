@@ -74,7 +74,7 @@ class EventFeed:
         self._streams = EventFollower(by_slot=is_node)
         self._executions: ExecutionsByQueue = {}
         self._channels = EventFollower(executions=self._executions)
-        self._link: RedisConnection | None = None
+        self._conn: RedisConnection | None = None
         self._last_read = time.monotonic()
 
     @property
@@ -104,7 +104,7 @@ class EventFeed:
 
     def follow(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         snapshots: Sequence[QueueSnapshot],
         tally_of: Callable[[Queue, float | None], QueueEventCounter],
         known: Callable[[Queue], bool],
@@ -112,7 +112,7 @@ class EventFeed:
         """Set the queues to follow and read their schedulers.
 
         Args:
-            link: A connection to the master.
+            conn: A connection to the master.
             snapshots: Snapshots of the master's queues.
             tally_of: Returns a queue's event counter. For a new queue, it also
                 receives the time of the first event.
@@ -127,7 +127,7 @@ class EventFeed:
             self._streams.forget(queue)
             self._channels.forget(queue)
         bull_queues = [snapshot.queue for snapshot in snapshots if snapshot.is_bull]
-        self._shared = find_shared_channels(link, bull_queues)
+        self._shared = find_shared_channels(conn, bull_queues)
         for queue in self.unobserved:  # a denied subscription is retried at every check
             self._channels.forget(queue)
         self._limits = {snapshot.queue: snapshot.events_limit for snapshot in snapshots}
@@ -140,11 +140,11 @@ class EventFeed:
         batch_size = MAX_PAST_EVENTS // (depth if new_queues else MIN_PAST_EVENTS)
         for _db, group in groupby(snapshots, lambda snapshot: snapshot.queue.db):
             while batch := [*islice(group, batch_size)]:
-                self._follow_batch(link, batch, tally_of, new_queues, depth)
+                self._follow_batch(conn, batch, tally_of, new_queues, depth)
 
     def _follow_batch(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         snapshots: Sequence[QueueSnapshot],
         tally_of: Callable[[Queue, float | None], QueueEventCounter],
         new_queues: Container[Queue],
@@ -157,16 +157,16 @@ class EventFeed:
             if snapshot.events and snapshot.queue in new_queues
         ]
         scheduler_reads = {}
-        with keyspace.using_database(link, snapshots[0].queue.db):
+        with keyspace.using_database(conn, snapshots[0].queue.db):
             latest_events = dict(
-                zip(streams, events.read_latest_events(link, streams, depth), strict=False)
+                zip(streams, events.read_latest_events(conn, streams, depth), strict=False)
             )
             for snapshot in snapshots:
                 queue = snapshot.queue
                 past_events = latest_events.get(queue)
                 counter = tally_of(queue, past_events[-1].time_ms / 1000 if past_events else None)
                 self.tallies[queue] = counter
-                counter.limited_seconds = _read_rate_limit_ttl(link, snapshot)
+                counter.limited_seconds = _read_rate_limit_ttl(conn, snapshot)
                 # A working scheduler always has a pending job, so an empty queue needs no read.
                 if (
                     queue in new_queues
@@ -180,15 +180,15 @@ class EventFeed:
                         MAX_SCHEDULERS - 1,
                         "WITHSCORES",
                     )
-            replies = iter(execute_pipeline(link, scheduler_reads.values()))
+            replies = iter(execute_pipeline(conn, scheduler_reads.values()))
             for snapshot in snapshots:
                 if snapshot.queue in scheduler_reads:
-                    self._update_schedulers(link, snapshot, next(replies))
+                    self._update_schedulers(conn, snapshot, next(replies))
         for snapshot in snapshots:
             queue = snapshot.queue
             counter = self.tallies[queue]
             if past_events := latest_events.get(queue):
-                self._count_events(link, queue, past_events[::-1])
+                self._count_events(conn, queue, past_events[::-1])
                 counter.record.cursor = past_events[0].id
             if snapshot.is_bull:
                 self._streams.forget(queue)
@@ -201,7 +201,7 @@ class EventFeed:
                 self._streams.follow(queue, counter.record.cursor)
 
     def _update_schedulers(
-        self, link: RedisConnection, snapshot: QueueSnapshot, reply: Reply
+        self, conn: RedisConnection, snapshot: QueueSnapshot, reply: Reply
     ) -> None:
         """Update a queue's schedulers from its `repeat` set, and read those that may differ."""
         queue = snapshot.queue
@@ -219,7 +219,7 @@ class EventFeed:
             if to_text(member) not in schedules or schedules[to_text(member)].next_run != due / 1000
         ]
         keys = (queue.key(layout.SCHEDULED_JOB_PREFIX + member) for member in members)
-        hashes = execute_pipeline(link, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])
+        hashes = execute_pipeline(conn, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])
         schedulers = []
         for member, values in zip(members, hashes, strict=True):
             pairs = zip(_SCHEDULER_FIELDS, as_array(values), strict=False)
@@ -231,7 +231,7 @@ class EventFeed:
             self.now, due_ms, schedulers, is_all=len(items) < 2 * MAX_SCHEDULERS
         )
 
-    def read(self, link: RedisConnection) -> None:
+    def read(self, conn: RedisConnection) -> None:
         """Count all new events. If the server rejects the read, store the error in `refusal`.
 
         Raises:
@@ -240,8 +240,8 @@ class EventFeed:
         self.refusal, now = "", time.monotonic()
         seconds = now - self._last_read
         self._last_read = now
-        counts = self._drain(link, self._streams)
-        self._drain(link, self._channels)
+        counts = self._drain(conn, self._streams)
+        self._drain(conn, self._channels)
         times = (seconds * self._limits[queue] / count for queue, count in counts.items() if count)
         self.seconds_to_overflow = min(times, default=float("inf"))
 
@@ -252,26 +252,26 @@ class EventFeed:
         try:
             if only_channels and not self._channels.has_messages():
                 return
-            if self._link is None or self._link.address != self.address:
+            if self._conn is None or self._conn.address != self.address:
                 self._disconnect()
-                self._link = RedisConnection(self.address)
+                self._conn = RedisConnection(self.address)
             if only_channels:
-                self._drain(self._link, self._channels)
+                self._drain(self._conn, self._channels)
             else:
-                self.read(self._link)
+                self.read(self._conn)
         except (AccessError, TargetError):
             self._disconnect()
             self.address = None
 
     def _disconnect(self) -> None:
-        if self._link:
-            self._link.close()
-        self._link = None
+        if self._conn:
+            self._conn.close()
+        self._conn = None
 
-    def _drain(self, link: RedisConnection, follower: EventFollower) -> Mapping[Queue, int]:
+    def _drain(self, conn: RedisConnection, follower: EventFollower) -> Mapping[Queue, int]:
         """Process a follower's new events and return the event count for each queue."""
         counts = dict.fromkeys(follower.queues, 0)
-        masters = Masters(link, one_node=True)
+        masters = Masters(conn, one_node=True)
         lagging_queues = set(counts)
         try:
             if not counts:
@@ -289,7 +289,7 @@ class EventFeed:
                 self._recount_tracked_jobs()
                 offset = self.clock_offset if follower is self._channels else 0.0
                 self._count_batches(
-                    link, ((batch.queue, batch.events) for batch in batches), offset
+                    conn, ((batch.queue, batch.events) for batch in batches), offset
                 )
                 lagging_queues = {batch.queue for batch in batches if batch.has_more}
         except RefusedError as error:
@@ -304,7 +304,7 @@ class EventFeed:
 
     def _count_batches(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         batches: Iterable[tuple[Queue, Sequence[Event]]],
         clock_offset: float,
     ) -> None:
@@ -314,54 +314,54 @@ class EventFeed:
             if queue.db is None:
                 by_queue.setdefault(queue, []).extend(batch)
             else:  # an interleaved task cannot select another database
-                self._count_events(link, queue, batch, clock_offset)
+                self._count_events(conn, queue, batch, clock_offset)
         map_interleaved(
-            link,
-            lambda queue: self._count_events(link, queue, by_queue[queue], clock_offset),
+            conn,
+            lambda queue: self._count_events(conn, queue, by_queue[queue], clock_offset),
             by_queue,
         )
 
     def _read_names(
-        self, link: RedisConnection, queue: Queue, jobs: Sequence[bytes]
+        self, conn: RedisConnection, queue: Queue, jobs: Sequence[bytes]
     ) -> dict[bytes, bytes]:
-        names = _read_field(link, queue, jobs, "name")
+        names = _read_field(conn, queue, jobs, "name")
         if queue.name != n8n.QUEUE_NAME or not self._channels.is_subscribed(queue):
             return names
         executions = {job for job, name in names.items() if to_text(name) == n8n.JOB_NAME}
-        job_data = _read_field(link, queue, [*executions], "data")
+        job_data = _read_field(conn, queue, [*executions], "data")
         workflows = {job: n8n.build_workflow_name(data) for job, data in job_data.items()}
         # A job that has just been removed stays unnamed, as nothing would end an alert for `job`.
         return {job: name for job, name in names.items() if job not in executions} | workflows
 
     def _count_events(
-        self, link: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
+        self, conn: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
     ) -> None:
         counter = self.tallies[queue]
         names = {}
         if jobs := counter.find_unnamed_jobs(batch)[:MAX_NAMES_READ]:
-            names = self._read_names(link, queue, jobs)
+            names = self._read_names(conn, queue, jobs)
         tracked_before = counter.tracked_job_count
         counter.count(
             batch, names, room=MAX_TRACKED_JOBS - self._tracked_jobs, clock_offset=clock_offset
         )
         self._tracked_jobs += counter.tracked_job_count - tracked_before
         if in_backoff := counter.find_jobs_with_unread_errors():
-            errors = _read_field(link, queue, [*map(to_bytes, in_backoff)], "failedReason")
+            errors = _read_field(conn, queue, [*map(to_bytes, in_backoff)], "failedReason")
             counter.record_errors(
                 {job: to_text(errors.get(to_bytes(job), b"")) for job in in_backoff}
             )
 
 
-def check_bull_events(link: RedisConnection, queues: Sequence[Queue]) -> Iterator[Unavailable]:
+def check_bull_events(conn: RedisConnection, queues: Sequence[Queue]) -> Iterator[Unavailable]:
     """Yield the reasons why a watcher could not count the events of the Bull queues."""
-    with suppress(RefusedError), Masters(link) as masters, EventFollower() as follower:
-        for conn, db, group in masters.group_by_location(dict.fromkeys(queues)):
-            with keyspace.using_database(conn, db):
-                for snapshot in snapshot_queues(conn, [*group]):
+    with suppress(RefusedError), Masters(conn) as masters, EventFollower() as follower:
+        for master, db, group in masters.group_by_location(dict.fromkeys(queues)):
+            with keyspace.using_database(master, db):
+                for snapshot in snapshot_queues(master, [*group]):
                     if snapshot.is_bull:
                         follower.subscribe(snapshot.queue)
         follower.read(masters)
-        shared = find_shared_channels(link, [*follower.queues])
+        shared = find_shared_channels(conn, [*follower.queues])
         yield from report_unobserved(
             follower.refused | dict.fromkeys(shared, SHARED_CHANNELS_REASON)
         )
@@ -375,18 +375,18 @@ def report_unobserved(reasons: Mapping[Queue, str]) -> Iterator[Unavailable]:
 
 
 def _read_field(
-    link: RedisConnection, queue: Queue, jobs: Sequence[bytes], field: str
+    conn: RedisConnection, queue: Queue, jobs: Sequence[bytes], field: str
 ) -> dict[bytes, bytes]:
     """Map job IDs to the value of `field`, omitting jobs where it is not set."""
-    with keyspace.using_database(link, queue.db):
-        replies = budget.call_all(link, [("HGET", queue.key(job), field) for job in jobs])
+    with keyspace.using_database(conn, queue.db):
+        replies = budget.call_all(conn, [("HGET", queue.key(job), field) for job in jobs])
     return {job: value for job, value in zip(jobs, replies, strict=True) if type(value) is bytes}
 
 
-def _read_rate_limit_ttl(link: RedisConnection, snapshot: QueueSnapshot) -> float:
+def _read_rate_limit_ttl(conn: RedisConnection, snapshot: QueueSnapshot) -> float:
     if not (snapshot.is_limited and snapshot.waiting):
         return 0.0
-    milliseconds = link.call("PTTL", snapshot.queue.key("limiter"))
+    milliseconds = conn.call("PTTL", snapshot.queue.key("limiter"))
     return max(0, milliseconds) / 1000 if isinstance(milliseconds, int) else 0.0
 
 

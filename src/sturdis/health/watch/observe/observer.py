@@ -121,18 +121,18 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             return True
         return False
 
-    def focus(self, link: RedisConnection, glance: MasterSnapshot) -> SamplingScope:
+    def focus(self, conn: RedisConnection, glance: MasterSnapshot) -> SamplingScope:
         """Read a master's new events and select the queues to sample in this check."""
         is_node = glance.info.get("cluster_enabled") == "1"
-        node = str(link.address) if is_node else ""
+        node = str(conn.address) if is_node else ""
         with self._lock:
             feed = self._feeds.get(node) or self._feeds.setdefault(node, EventFeed(is_node=is_node))
-            self._active_feeds[str(link.address)] = feed
+            self._active_feeds[str(conn.address)] = feed
         if server_time := replies.get_int_field(glance.info, "server_time_usec"):
             feed.clock_offset = server_time / 1e6 - glance.at
-        feed.address = link.address if self._stays_connected else None
+        feed.address = conn.address if self._stays_connected else None
         try:
-            self._read_events(link, feed, glance)
+            self._read_events(conn, feed, glance)
         except RefusedError as error:
             feed.refusal = str(error)
             # Otherwise, jobs that have finished since the last read would look lost.
@@ -144,7 +144,7 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         self._infos[node] = glance.at, glance.info
         findings = (entry.finding for entry in self._open_findings)
         affected_queues = {
-            finding.place for finding in findings if finding.id not in ALWAYS_CHECKED_IDS
+            finding.queue_label for finding in findings if finding.id not in ALWAYS_CHECKED_IDS
         }
         clients = ServerActivity(0, glance.info, glance.info, clients=glance.clients)
         selected_queues = {
@@ -160,7 +160,7 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             selected_queues | feed.unobserved.keys(), "" in affected_queues or is_strained
         )
 
-    def _read_events(self, link: RedisConnection, feed: EventFeed, glance: MasterSnapshot) -> None:
+    def _read_events(self, conn: RedisConnection, feed: EventFeed, glance: MasterSnapshot) -> None:
         def get_counter(queue: Queue, first_event: float | None) -> QueueEventCounter:
             if str(queue) not in self._counters:
                 record = QueueStatsRecord.create(first_event or feed.now, feed.now)
@@ -175,8 +175,8 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
                 counter.record.last_completed.setdefault(normalize_job_name(name), last or 0)
             return counter
 
-        feed.follow(link, glance.queues, get_counter, lambda queue: str(queue) in self._counters)
-        feed.read(link)
+        feed.follow(conn, glance.queues, get_counter, lambda queue: str(queue) in self._counters)
+        feed.read(conn)
 
     def _needs_sampling(
         self, snapshot: QueueSnapshot, feed: EventFeed, clients: ServerActivity
@@ -196,11 +196,11 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             snapshot, counter, expected, now, has_workers=has_workers
         )
 
-    def catch_up(self, link: RedisConnection) -> None:
+    def catch_up(self, conn: RedisConnection) -> None:
         """Read the events written while the master was being sampled."""
-        feed = self._active_feeds.get(str(link.address))
+        feed = self._active_feeds.get(str(conn.address))
         if feed and not feed.refusal:
-            feed.read(link)
+            feed.read(conn)
 
     def wait(self, stop: threading.Event, until: float) -> None:
         """Poll for events until the monotonic deadline `until`, or until `stop` is set."""

@@ -31,7 +31,7 @@ class TimelineMark(NamedTuple):
     begin: float
     end: float
     what: str
-    place: str = ""
+    queue_label: str = ""
     lane: str = ""
     """The label of the mark's row in the timeline, if it is not `what`."""
 
@@ -165,7 +165,7 @@ def _render_bands(
     }
     for (left, right, _kind), mark in by_position.items():
         times = " to ".join(dict.fromkeys((format_datetime(mark.begin), format_datetime(mark.end))))
-        title = ": ".join(filter(None, (mark.place, mark.what, times)))
+        title = ": ".join(filter(None, (mark.queue_label, mark.what, times)))
         yield pages.svg_band(
             kind=mark.kind + kind, left=left, right=right, top=top, height=height, title=title
         )

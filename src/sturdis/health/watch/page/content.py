@@ -130,7 +130,7 @@ class _DashboardRenderer:
         self._trends = TrendCharts(view, self._axis, [mark for mark in marks if mark])
 
     def _should_show(self, finding: Diagnosis) -> bool:
-        return not self._queue or finding.place in ("", self._queue)
+        return not self._queue or finding.queue_label in ("", self._queue)
 
     def render(self, *warnings: str) -> str:
         view = self._view

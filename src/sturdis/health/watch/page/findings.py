@@ -64,11 +64,11 @@ def render_problems(
     groups = _group_findings(findings)
     # Server problems are not in the queue table, so list the worst one first unless it is minor.
     major = (group for group in groups if group[0].severity is not Severity.MINOR)
-    server_problem = next((group for group in major if not group[0].place), None)
+    server_problem = next((group for group in major if not group[0].queue_label), None)
     groups.sort(key=lambda group: group is not server_problem)
     collapsed = [finding for group in groups[MAX_VISIBLE_ROWS:] for finding in group]
     label = pluralize(len(collapsed), "more problem")
-    if server_count := sum(not finding.place for finding in collapsed):
+    if server_count := sum(not finding.queue_label for finding in collapsed):
         label += f", including {pluralize(server_count, 'server problem')}"
     rows = render_finding_rows((finding for group in groups for finding in group), note, limit)
     return render_collapsed_list("problems", list(rows), label)
@@ -118,8 +118,8 @@ def render_finding_rows(
             )
         first = group[0]
         rank = first.severity.value
-        subject = pluralize(len(group), "queue" if first.place else "finding")
-        locations = [truncate(finding.place or finding.node) for finding in group]
+        subject = pluralize(len(group), "queue" if first.queue_label else "finding")
+        locations = [truncate(finding.queue_label or finding.node) for finding in group]
         title = format_group_title(group)
         what = f"{title} ({format_list(locations, 3)})" if all(locations) else title
         has_one_note = len(set(map(note, group))) == 1
@@ -133,7 +133,7 @@ def render_finding_rows(
 def _render_row(finding: Diagnosis, note: str, scope: str, *, is_open: bool) -> str:
     rank = finding.severity.value
     summary = _render_summary(
-        markup.render_tag(rank, rank), finding.place or finding.node, finding.what, note
+        markup.render_tag(rank, rank), finding.queue_label or finding.node, finding.what, note
     )
     details = _render_definition_list(_iter_finding_details(finding))
     return markup.render_expandable(
@@ -188,7 +188,7 @@ def render_resolutions(notices: Sequence[Notice]) -> Iterator[str]:
         finding = notice.finding
         what = notice.resolution_headline
         summary = _render_summary(
-            "", finding.place or finding.node, what, format_datetime(notice.at)
+            "", finding.queue_label or finding.node, what, format_datetime(notice.at)
         )
         entries = (
             ("Alert", escape_text(finding.what)),

@@ -73,6 +73,8 @@ def build_html_report(
     concerns = {
         str(row.queue): "partly checked" for row in diagnoses.states if row.checked != "full"
     }
-    concerns |= {concern.place: concern.status for concern in diagnoses.concerns if concern.place}
+    concerns |= {
+        concern.queue_label: concern.status for concern in diagnoses.concerns if concern.queue_label
+    }
     concerns |= dict.fromkeys(diagnoses.doubtful, "may be stuck")
     return diagnoses, content.render_dashboard(view, history, round_.at, concerns=concerns)

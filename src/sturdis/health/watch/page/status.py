@@ -71,8 +71,8 @@ class HealthSummary:
         self.warnings = [finding for finding in view.findings if not is_problem(finding)]
         self.by_queue: dict[str, list[Diagnosis]] = {}
         for finding in (*self.problems, *self.warnings):
-            if finding.place:
-                self.by_queue.setdefault(finding.place, []).append(finding)
+            if finding.queue_label:
+                self.by_queue.setdefault(finding.queue_label, []).append(finding)
         # A Redis Cluster master only blocks its own queues.
         self._refuses_writes = any(
             problem.id in _WRITE_BLOCKING_IDS
@@ -152,7 +152,7 @@ class HealthSummary:
 
     def _get_problem_status(self, problem: Diagnosis, others: int) -> DashboardStatus:
         label = get_entry(problem.id).status or "problem"
-        stats = self._view.queues.get(problem.place)
+        stats = self._view.queues.get(problem.queue_label)
         if problem.id == "queue.backlog" and stats and not stats.waiting:
             # Only slow jobs keep this alert confirmed after the backlog has drained.
             label = "recovering" if problem in self._view.unconfirmed else "slow"

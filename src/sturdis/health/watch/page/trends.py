@@ -53,7 +53,7 @@ def build_mark(finding: Diagnosis, end: float, *, is_event: bool = False) -> Tim
             begin=end,
             end=end,
             what=finding.what,
-            place=finding.place,
+            queue_label=finding.queue_label,
         )
     if is_problem(finding) and finding.since:
         return TimelineMark(
@@ -61,7 +61,7 @@ def build_mark(finding: Diagnosis, end: float, *, is_event: bool = False) -> Tim
             begin=finding.since,
             end=end,
             what=finding.what,
-            place=finding.place,
+            queue_label=finding.queue_label,
         )
     return None
 
@@ -92,7 +92,7 @@ class TrendCharts(NamedTuple):
             groups.setdefault(lane if is_named else "others", []).append(mark)
         lanes = {}
         for what, group in groups.items():
-            first, *others = {mark.place for mark in group}
+            first, *others = {mark.queue_label for mark in group}
             queue_label = f"{len(others) + 1:,} queues" if others else truncate(first, 40)
             lanes[f"{queue_label}: {what}" if queue_label else what] = group
         return lanes
@@ -115,7 +115,7 @@ class TrendCharts(NamedTuple):
         limits = [
             (timestamp, point.limit or None if point else None) for timestamp, point in points
         ]
-        marks = [mark for mark in self.marks if not mark.place]
+        marks = [mark for mark in self.marks if not mark.queue_label]
         chart = charts.render_chart(
             self.axis,
             points=used,
@@ -138,7 +138,7 @@ class TrendCharts(NamedTuple):
             yield '<p class="dim">No data for this period.</p>'
             return
         current = self.view.queues.get(name)
-        marks = [mark for mark in self.marks if mark.place in ("", name)]
+        marks = [mark for mark in self.marks if mark.queue_label in ("", name)]
         yield '<div class="charts">'
         for series in _SERIES:
             value = series.read(current) if current else None

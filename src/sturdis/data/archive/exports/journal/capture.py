@@ -84,7 +84,7 @@ def resolve_delayed_job_ids(masters: Masters, bulls: EventBatchesByQueue) -> Eve
 
 
 def read_jobs(
-    link: RedisConnection, readings: EventBatchesByQueue, on_unread: Callable[[], None]
+    conn: RedisConnection, readings: EventBatchesByQueue, on_unread: Callable[[], None]
 ) -> Iterator[list[DecodedJob]]:
     """Add job contents and positions to the changes, yielding batches of about 1 MB.
 
@@ -93,7 +93,7 @@ def read_jobs(
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    budget.get_budget(link).purpose = "save"
+    budget.get_budget(conn).purpose = "save"
     changes_by_key: dict[bytes, tuple[Queue, JobChange]] = {}
     bases: dict[bytes, bytes] = {}
     new_keys = set()
@@ -112,7 +112,7 @@ def read_jobs(
                 bases[base + job] = base
             if change.added and job not in started_ids and not batch.block.is_bull:
                 new_keys.add(base + job)
-    read = partial(reader.read_by_key, link, bases=bases, new=new_keys)
+    read = partial(reader.read_by_key, conn, bases=bases, new=new_keys)
     for jobs in reader.read_skipping_oversized(
         read, [*changes_by_key], lambda _key: on_unread(), attrgetter("key")
     ):
@@ -121,17 +121,17 @@ def read_jobs(
             queue, change = changes_by_key[content.key]
             change.fields, change.parts = content.fields, content.parts or None
             changes[queue].append(change)
-        _record_positions(link, readings, changes)
+        _record_positions(conn, readings, changes)
         yield jobs
 
 
-def read_lock_tokens(link: RedisConnection, readings: EventBatchesByQueue) -> None:
+def read_lock_tokens(conn: RedisConnection, readings: EventBatchesByQueue) -> None:
     """Record the lock token of each job that has become active, as its change's `detail`."""
     started = {
         queue: {change.id: change for change in batch.changes if change.state == "active"}
         for queue, batch in readings.items()
     }
-    for queue, job, token in reader.read_locks(link, started):
+    for queue, job, token in reader.read_locks(conn, started):
         started[queue][job].detail = token
 
 
@@ -142,7 +142,7 @@ def _is_dispatch_event(event: Event) -> bool:
 
 
 def _record_positions(
-    link: RedisConnection,
+    conn: RedisConnection,
     batches: EventBatchesByQueue,
     changes_by_queue: Mapping[Queue, Sequence[JobChange]],
 ) -> None:
@@ -165,11 +165,11 @@ def _record_positions(
     ]
     for queue in waiting_queues:
         length = budget.clamp_page_size(
-            link, len(_get_waiting_changes(batches[queue].changes)) + WAIT_LIST_LOOKAHEAD
+            conn, len(_get_waiting_changes(batches[queue].changes)) + WAIT_LIST_LOOKAHEAD
         )
         # Until BullMQ 6, pausing a queue renames its list.
         commands += [("LRANGE", queue.key(part), -length, -1) for part in ("wait", "paused")]
-    replies = iter(execute_pipeline(link, commands))
+    replies = iter(execute_pipeline(conn, commands))
     for ((_queue, state), changes), reply in zip(changes_by_set.items(), replies, strict=False):
         for change, score in zip(changes, as_array(reply), strict=False):
             if isinstance(score, bytes):

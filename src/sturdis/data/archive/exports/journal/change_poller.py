@@ -113,7 +113,7 @@ class ChangePoller:
         before = self._key_counts
         keys = {}
         infos = []
-        for name, conn in masters.links.items():
+        for name, conn in masters.conns.items():
             keys[name, conn.db] = 0
             if isinstance(fields := info(conn), Unavailable):
                 before = None
@@ -176,7 +176,7 @@ class ChangePoller:
             self._cursors[location] = b"0"
         for (name, db), cursor in [*self._cursors.items()]:
             del self._cursors[name, db]
-            if (conn := masters.links.get(name)) is None:
+            if (conn := masters.conns.get(name)) is None:
                 continue
             own_db = None if db == conn.db else db
             with keyspace.using_database(conn, own_db):

@@ -102,7 +102,7 @@ class JobRelations(ExitStack):
         return self._execute(query, db, key) or (b"", b"")
 
     def read(
-        self, link: RedisConnection, readings: EventBatchesByQueue, whole: Container[bytes]
+        self, conn: RedisConnection, readings: EventBatchesByQueue, whole: Container[bytes]
     ) -> None:
         """Record each job's child status and deduplication key in the change log blocks.
 
@@ -133,12 +133,12 @@ class JobRelations(ExitStack):
                         "failed" if job in retried else change.state, _PENDING_CHILD_KEYS
                     )
                     children.append(_ChildLookup(block, parent, base + job, parts))
-        _read_parents(link, children)
-        _read_deduplication_keys(link, readings, keys)
-        _read_held_jobs(link, readings)
+        _read_parents(conn, children)
+        _read_deduplication_keys(conn, readings, keys)
+        _read_held_jobs(conn, readings)
 
 
-def _read_parents(link: RedisConnection, children: Sequence[_ChildLookup]) -> None:
+def _read_parents(conn: RedisConnection, children: Sequence[_ChildLookup]) -> None:
     """Query parents for changed children only, since a flow can have many children."""
     commands: list[Command] = []
     for child in children:
@@ -147,7 +147,7 @@ def _read_parents(link: RedisConnection, children: Sequence[_ChildLookup]) -> No
     # Read the parents last, since a deleted parent would appear to have no children.
     parents = dict.fromkeys(child.parent for child in children)
     commands += [("HMGET", parent, *_PARENT_FIELDS) for parent in parents]
-    replies = budget.call_all(link, commands) if commands else ()
+    replies = budget.call_all(conn, commands) if commands else ()
     hashes = dict(zip(parents, replies[len(replies) - len(parents) :], strict=True))
     remaining = iter(replies)
     for child in children:
@@ -170,13 +170,13 @@ def _decode_values(pairs: Iterable[tuple[str, Reply]]) -> dict[str, str]:
 
 
 def _read_deduplication_keys(
-    link: RedisConnection, readings: EventBatchesByQueue, keys: Mapping[tuple[Queue, bytes], bool]
+    conn: RedisConnection, readings: EventBatchesByQueue, keys: Mapping[tuple[Queue, bytes], bool]
 ) -> None:
     """Read deduplication keys. `keys` maps each one to whether its job was removed."""
     commands = [
         (command, queue.key(b"de:" + name)) for queue, name in keys for command in ("GET", "PTTL")
     ]
-    replies = iter(execute_pipeline(link, commands))
+    replies = iter(execute_pipeline(conn, commands))
     for (queue, name), owner, ttl in zip(keys, replies, replies, strict=True):
         if isinstance(owner, bytes):
             readings[queue].block.keys[to_text(name)] = (
@@ -187,7 +187,7 @@ def _read_deduplication_keys(
             readings[queue].block.keys[to_text(name)] = ("", None)
 
 
-def _read_held_jobs(link: RedisConnection, readings: EventBatchesByQueue) -> None:
+def _read_held_jobs(conn: RedisConnection, readings: EventBatchesByQueue) -> None:
     """Read jobs deferred by `keepLastIfActive`, which only emit a `deduplicated` event."""
     owners: dict[tuple[Queue, bytes], str] = {}
     for queue, reading in readings.items():
@@ -198,7 +198,7 @@ def _read_held_jobs(link: RedisConnection, readings: EventBatchesByQueue) -> Non
             if event.kind == "deduplicated" and owner and expires is None:
                 owners[queue, name] = owner
     commands = [("HGETALL", queue.key(b"dn:" + name)) for queue, name in owners]
-    replies = budget.call_all(link, commands) if commands else ()
+    replies = budget.call_all(conn, commands) if commands else ()
     for ((queue, name), owner), reply in zip(owners.items(), replies, strict=True):
         if not isinstance(reply, ErrorReply) and (fields := reader.to_fields(reply)):
             readings[queue].block.held[to_text(name)] = (owner, [*chain(*fields.items())])

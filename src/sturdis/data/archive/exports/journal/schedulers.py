@@ -27,9 +27,9 @@ class SchedulerTracker:
         self._vanished: dict[tuple[Queue, bytes], int] = {}
         """Schedulers that disappeared for an unknown reason, which a later event may explain."""
 
-    def find_missing(self, link: RedisConnection, queue: Queue) -> set[bytes]:
+    def find_missing(self, conn: RedisConnection, queue: Queue) -> set[bytes]:
         """Return the tracked schedulers that no longer exist in the queue."""
-        (values,) = reader.read_keys(link, "zset", [queue.key(b"repeat")])
+        (values,) = reader.read_keys(conn, "zset", [queue.key(b"repeat")])
         pairs = zip(values[::2], values[1::2], strict=True)
         due_times = {to_bytes(name): layout.parse_due_time(score) for name, score in pairs}
         # Keep the previous due time until `read` has checked the corresponding job.
@@ -38,7 +38,7 @@ class SchedulerTracker:
 
     def read(
         self,
-        link: RedisConnection,
+        conn: RedisConnection,
         readings: EventBatchesByQueue,
         missing: Mapping[Queue, Collection[bytes]],
     ) -> None:
@@ -51,7 +51,7 @@ class SchedulerTracker:
                     changed[queue, name][to_bytes(change.id)] = change.state
         jobs = {key: [*{*states, *self._get_next_job_ids(*key)}] for key, states in changed.items()}
         replies = execute_batches(
-            link, (_build_read_commands(*key, ids) for key, ids in jobs.items())
+            conn, (_build_read_commands(*key, ids) for key, ids in jobs.items())
         )
         for (queue, name), (*exist, template, score) in zip(jobs, replies, strict=True):
             block = readings[queue].block
@@ -71,7 +71,7 @@ class SchedulerTracker:
                 if template or not (any(exist) or has_ended):
                     self._vanished[queue, name] = due
                     continue
-                if any(exist) and _has_delayed_job(link, queue, name, due):
+                if any(exist) and _has_delayed_job(conn, queue, name, due):
                     continue
                 block.unscheduled.append(to_text(name))
             current_jobs = {
@@ -102,10 +102,10 @@ def _build_read_commands(queue: Queue, name: bytes, jobs: Iterable[bytes]) -> li
     return [*commands, ("HGETALL", template), ("ZSCORE", queue.key("repeat"), name)]
 
 
-def _has_delayed_job(link: RedisConnection, queue: Queue, name: bytes, due_ms: int) -> bool:
+def _has_delayed_job(conn: RedisConnection, queue: Queue, name: bytes, due_ms: int) -> bool:
     """Return whether a scheduler's next job is delayed, which it cannot be after a removal."""
     reads = [("ZSCORE", queue.key("delayed"), job) for job in layout.next_job_ids(name, due_ms)]
-    return any(isinstance(score, bytes) for score in execute_pipeline(link, reads))
+    return any(isinstance(score, bytes) for score in execute_pipeline(conn, reads))
 
 
 def _has_ended(states: Mapping[bytes, str], next_jobs: Iterable[bytes]) -> bool:

@@ -231,8 +231,8 @@ def _refresh_from_server(
     evictions = live.read_counters(server.masters).evictions_since(table.base.counters)
     for name, entry in table.entries.items():
         entry.has_evictions = bool(evictions)
-        with server.select(name) as (link, queue):
-            after = evidence.mark_live_jobs(table, entry, link, queue)
+        with server.select(name) as (conn, queue):
+            after = evidence.mark_live_jobs(table, entry, conn, queue)
         before = states.get(name)
         # Counts race with the events of a busy queue.
         is_idle = before and after and before.progress == after.progress
@@ -328,9 +328,9 @@ def _catch_up(
     if entry.is_bull:
         table.record_gap(entry, "unsubscribed", clock.now_ms())
         return
-    with server.select(entry.name) as (link, queue):
+    with server.select(entry.name) as (conn, queue):
         evidence.catch_up(
-            table, entry, link, queue=queue, now=now.progress if now else QueueCounters()
+            table, entry, conn, queue=queue, now=now.progress if now else QueueCounters()
         )
 
 
@@ -339,9 +339,9 @@ def _read_queue_states(
 ) -> dict[Queue, ExportQueueState]:
     states = {}
     for name in names:
-        with server.select(name) as (link, queue):
+        with server.select(name) as (conn, queue):
             for state in live.read_states(
-                link, [queue], server.masters.get_master_name(queue)
+                conn, [queue], server.masters.get_master_name(queue)
             ).values():
                 states[name] = replace(state, db=name.db or 0)
     return states
@@ -360,8 +360,8 @@ def _has_caught_up(
             continue
         if event_sort_key(entry.cursor) < event_sort_key(last):
             return False
-        with server.select(name) as (link, queue):
-            if not events.has_events(link, queue, entry.cursor):
+        with server.select(name) as (conn, queue):
+            if not events.has_events(conn, queue, entry.cursor):
                 return False
     return True
 

@@ -48,16 +48,16 @@ class _Candidate(NamedTuple):
 
 
 def catch_up(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue, now: QueueCounters
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue, now: QueueCounters
 ) -> None:
     """Apply the server's events up to `now`, and record a gap if some are missing."""
     cursor = entry.cursor
     if cursor and cursor == now.last_event:
         return
-    if not (cursor and events.has_events(link, queue, cursor)):
+    if not (cursor and events.has_events(conn, queue, cursor)):
         if not cursor and not now.last_event:
             return
-        gap = _classify_gap(entry, link, queue, now)
+        gap = _classify_gap(entry, conn, queue, now)
         # The first events of a new queue look like a reset, but none is missing.
         if cursor or gap != "reset":
             table.record_gap(entry, gap, clock.now_ms())
@@ -67,20 +67,20 @@ def catch_up(
         ):
             entry.cursor = now.last_event
             return
-    remaining = events.read(link, queue, cursor, now.last_event)
+    remaining = events.read(conn, queue, cursor, now.last_event)
     first = ""
     while page := [*islice(remaining, events.PAGE_SIZE)]:
         first = first or page[0].id
         block = JournalBlock(entry.name.prefix, entry.name.name, entry.name.db or 0, 0)
         block.cursor = page[-1].id
         table.apply(QueueEventBatch(block, page).block)
-    if first and not events.has_events(link, queue, first):  # it was trimmed while it was read
+    if first and not events.has_events(conn, queue, first):  # it was trimmed while it was read
         table.record_gap(entry, "trimmed", clock.now_ms())
     entry.cursor = max(entry.cursor, now.last_event, key=event_sort_key)
 
 
 def _classify_gap(
-    entry: QueueEntry, link: RedisConnection, queue: Queue, now: QueueCounters
+    entry: QueueEntry, conn: RedisConnection, queue: Queue, now: QueueCounters
 ) -> str:
     """Classify the gap after the last applied event. `now` may be stale."""
     if not now.first_event:
@@ -88,7 +88,7 @@ def _classify_gap(
     if event_sort_key(now.first_event) > event_sort_key(entry.cursor):
         return "reset" if now.is_untrimmed else "trimmed"
     # `now` may end before the cursor only because it is old, so the stream is read again.
-    is_rollback = events.read_extent(link, queue).classify_gap(entry.cursor) == "rollback"
+    is_rollback = events.read_extent(conn, queue).classify_gap(entry.cursor) == "rollback"
     return "rollback" if is_rollback else "trimmed"
 
 
@@ -222,7 +222,7 @@ def mark_exported_jobs(
 
 
 def mark_live_jobs(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
 ) -> ExportQueueState | None:
     """Mark the jobs that exist on the server and return the queue's state.
 
@@ -231,21 +231,21 @@ def mark_live_jobs(
     # Finished jobs matter only if something other than retention may have deleted them.
     needs_finished = entry.cleaned or entry.gaps or _is_untouched_since_restore(entry)
     condition = "is_early" if needs_finished else _UNFINISHED_JOB_SQL
-    state = live.read_states(link, [queue]).get(queue)
+    state = live.read_states(conn, [queue]).get(queue)
     cursor = table.select(entry, ", ".join(_Candidate._fields), f"{condition} AND presence = ''")
     candidates = [*map(_Candidate._make, cursor)]
 
     finished = 0
     for start in range(0, len(candidates), BATCH_SIZE):
         page = candidates[start : start + BATCH_SIZE]
-        if _all_exist(entry, link, queue, page):
+        if _all_exist(entry, conn, queue, page):
             serials = ", ".join(str(job.serial) for job in page)
             table.update(entry, "presence = 'present'", f"serial IN ({serials})")
             entry.present_schedulers.update(get_scheduler_prefix(job.id) for job in page)
         else:
             identities = [(job.id, job.timestamp) for job in page]
-            finished += _mark_existing_hashes(table, entry, link, queue=queue, jobs=identities)
-    _apply_new_events(table, entry, link, queue)
+            finished += _mark_existing_hashes(table, entry, conn, queue=queue, jobs=identities)
+    _apply_new_events(table, entry, conn, queue)
 
     # If there are more job hashes than list and set entries, some jobs are orphaned.
     (hash_count,) = table.select(
@@ -255,13 +255,13 @@ def mark_live_jobs(
     # A drain can drop a scheduler's job from the list and leave a deleted job's ID in its place.
     may_hide_orphan = any(entry.present_schedulers) and table.has_missing_jobs(entry)
     if may_hide_orphan or hash_count - finished > listed_count:
-        _find_orphans(table, entry, link, queue)
-    _record_live_schedulers(table, entry, link, queue)
+        _find_orphans(table, entry, conn, queue)
+    _record_live_schedulers(table, entry, conn, queue)
     return state
 
 
 def _all_exist(
-    entry: QueueEntry, link: RedisConnection, queue: Queue, jobs: Sequence[_Candidate]
+    entry: QueueEntry, conn: RedisConnection, queue: Queue, jobs: Sequence[_Candidate]
 ) -> bool:
     """Try to confirm with a single EXISTS that all these jobs are on the server."""
     # If events are missing, an id may belong to another job by now.
@@ -273,15 +273,15 @@ def _all_exist(
     if entry.has_evictions:
         return False
     keys = [queue.key(job.id) for job in jobs]
-    return execute_pipeline(link, [("EXISTS", *keys)]) == [len(keys)]
+    return execute_pipeline(conn, [("EXISTS", *keys)]) == [len(keys)]
 
 
 def _apply_new_events(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
 ) -> None:
     """Apply the events that arrived during the read, and mark their jobs as present."""
     step = table.step
-    catch_up(table, entry, link, queue=queue, now=live.read_progress(link, queue))
+    catch_up(table, entry, conn, queue=queue, now=live.read_progress(conn, queue))
     is_unchecked = "step > ? AND presence = ''"
     entry.unchecked.update(
         serial for (serial,) in table.select(entry, "serial", is_unchecked, step)
@@ -292,7 +292,7 @@ def _apply_new_events(
 def _mark_existing_hashes(
     table: JobTable,
     entry: QueueEntry,
-    link: RedisConnection,
+    conn: RedisConnection,
     queue: Queue,
     jobs: list[tuple[bytes, bytes | None]],
 ) -> int:
@@ -302,7 +302,7 @@ def _mark_existing_hashes(
     for candidates in (jobs, renamed if entry.may_have_renamed_jobs else []):
         commands = [("HMGET", queue.key(job), "timestamp", "finishedOn") for job, _ in candidates]
         for (job, _timestamp), reply in zip(
-            candidates, execute_pipeline(link, commands), strict=True
+            candidates, execute_pipeline(conn, commands), strict=True
         ):
             match reply:
                 case (bytes(timestamp), finished_on):
@@ -312,25 +312,25 @@ def _mark_existing_hashes(
     return finished
 
 
-def _find_orphans(table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue) -> None:
+def _find_orphans(table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue) -> None:
     """Find jobs that have a hash but are not in any state list or set."""
     table.update(entry, "presence = 'unplaced'", f"{_UNFINISHED_JOB_SQL} AND presence = 'present'")
     for _walk in range(_ORPHAN_SCAN_PASSES):
-        for ids in reader.scan_state_ids(link, queue, () if entry.is_bull else ("completed",)):
+        for ids in reader.scan_state_ids(conn, queue, () if entry.is_bull else ("completed",)):
             for job in ids:
                 saved = job.rpartition(b"-")[0] if entry.may_have_renamed_jobs else job
                 condition = "id IN (?, ?) AND presence = 'unplaced'"
                 table.update(entry, "presence = 'present'", condition, job, saved)
-    _apply_new_events(table, entry, link, queue)
+    _apply_new_events(table, entry, conn, queue)
 
 
 def _record_live_schedulers(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
 ) -> None:
     """Record the existing schedulers, since an application re-creates them on restart."""
     if not entry.gaps:
         return
-    for members in reader.scan_members(link, queue.key(b"repeat")):
+    for members in reader.scan_members(conn, queue.key(b"repeat")):
         for member in members:
             entry.present_schedulers.update(
                 [b"repeat:" + member], table.next_jobs.get_prefixes(member)
@@ -338,18 +338,18 @@ def _record_live_schedulers(
 
 
 def load_restore_markers(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
 ) -> None:
     """Load the markers for jobs that were restored or superseded by a newer duplicate."""
-    if not as_int(execute_pipeline(link, [("HLEN", queue.key(RESTORE_MARKERS_SUFFIX))])[0]):
+    if not as_int(execute_pipeline(conn, [("HLEN", queue.key(RESTORE_MARKERS_SUFFIX))])[0]):
         return
     entry.has_marks = True
     if entry.is_bull:  # a correction cannot emit a `removed` event there
-        for name, value in history.read_restore_markers(link, queue, history.OUTDATED_FILE).items():
+        for name, value in history.read_restore_markers(conn, queue, history.OUTDATED_FILE).items():
             if value == b"removed" and (job := parse_restore_marker(name)):
                 condition = "id = ? AND timestamp = ? AND presence = ''"
                 table.update(entry, "is_removed = 1", condition, job[0], b"%d" % job[1])
-    fields = history.read_restore_markers(link, queue, table.file)
+    fields = history.read_restore_markers(conn, queue, table.file)
     marks = dict.fromkeys(RestoreMarkers().read(fields.items()), "restored")
     for name, value in fields.items():
         if value == b"replaced" and (job := parse_restore_marker(name)):

@@ -547,11 +547,11 @@ class JobTable:
         parts = change.parts or {}
         # A read after a bulk deletion may have returned a different job with this ID.
         is_read = bool(fields) and timestamp in (None, to_bytes(fields["timestamp"]))
-        place = change.place if is_read else None
+        position = change.place if is_read else None
         self._execute(
             "UPDATE jobs SET state = ?, detail = ?, event = ?, step = ?, is_removed = 0, place = ?,"
             " rank = NULL WHERE serial = ?",
-            (change.state, to_bytes(change.detail), change.event, self.step, place, serial),
+            (change.state, to_bytes(change.detail), change.event, self.step, position, serial),
         )
         if not is_read:
             return
@@ -700,15 +700,15 @@ class JobTable:
     def get_job(self, entry: QueueEntry, serial: int) -> JobLine | None:
         """Return a job in its last known state, or None if its data was never read."""
         columns = "line, state, detail, event, step, place"
-        content, state, detail, event, step, place = self.select(
+        content, state, detail, event, step, position = self.select(
             entry, columns, "serial = ?", serial
         ).fetchone()
         if (job := parents.decode_job(content)) is None:
             return None
         if entry.major and not job.major:  # the job was read before the version was known
             job = replace(job, major=entry.major)
-        if place is not None:
-            job = replace(job, state=state, place=place)
+        if position is not None:
+            job = replace(job, state=state, place=position)
         elif step:
             job = unread.move_to_state(
                 job, state, detail=to_text(detail), time_ms=event_sort_key(event)[0], counter=step

@@ -26,7 +26,7 @@ def is_stub(values: Reply) -> bool:
 
 
 def mark_stub_jobs(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
 ) -> list[int]:
     """Mark jobs as waiting if a worker ran them without their data.
 
@@ -38,13 +38,13 @@ def mark_stub_jobs(
     condition = f"{has_run} AND (presence = '' OR serial IN ({unchecked})) AND {_HAS_CONTENT_SQL}"
     rows = table.select(entry, "serial, id, event, timestamp, is_displaced", condition).fetchall()
     hashes = execute_pipeline(
-        link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows]
+        conn, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows]
     )
     traceless = []
     for (serial, job, event, timestamp, is_displaced), stored in zip(rows, hashes, strict=True):
         has_other_timestamp = isinstance(stored, tuple) and stored[0] not in (None, timestamp)
         values = (None, None) if is_displaced or has_other_timestamp else stored
-        if is_stub(values) and serial in entry.listed_twice and _count_runs(link, queue, job) <= 1:
+        if is_stub(values) and serial in entry.listed_twice and _count_runs(conn, queue, job) <= 1:
             traceless.append(serial)  # only the second run left this stub
         elif is_stub(values):
             table.update(entry, "state = 'waiting', presence = ''", "serial = ?", serial)
@@ -56,18 +56,18 @@ def mark_stub_jobs(
     return traceless
 
 
-def _count_runs(link: RedisConnection, queue: Queue, job: bytes) -> int:
+def _count_runs(conn: RedisConnection, queue: Queue, job: bytes) -> int:
     reads = [("HGET", queue.key(job), name) for name in ("ats", "attemptsMade")]
-    return max(map(as_int, execute_pipeline(link, reads)))
+    return max(map(as_int, execute_pipeline(conn, reads)))
 
 
 def exclude_completed_orphans(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
 ) -> None:
     """Exclude the jobs whose completion only their hash shows, since its event was evicted."""
     condition = f"presence = 'unplaced' AND state NOT IN {TERMINAL_STATES} AND scheduler IS NULL"
     rows = table.select(entry, "serial, id", condition).fetchall()
-    completed = find_completed_jobs(link, queue, [job for _serial, job in rows])
+    completed = find_completed_jobs(conn, queue, [job for _serial, job in rows])
     for serial, job in rows:
         if job in completed:
             table.update(entry, "presence = 'present'", "serial = ?", serial)
@@ -109,14 +109,14 @@ def count_missing_lists(table: JobTable, entry: QueueEntry) -> int:
 
 
 def mark_childless_parents(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
 ) -> int:
     """Mark waiting parents with no dependencies set as orphaned, and return the count."""
     condition = (
         f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_SAVED_JOB_SQL}"
     )
     rows = table.select(entry, "serial, id", condition).fetchall()
-    childless = find_childless_parents(link, queue, [job for _serial, job in rows])
+    childless = find_childless_parents(conn, queue, [job for _serial, job in rows])
     for serial, job in rows:
         if job in childless:
             table.update(entry, "presence = 'unplaced'", "serial = ?", serial)
@@ -124,7 +124,7 @@ def mark_childless_parents(
 
 
 def find_childless_parents(
-    link: RedisConnection, queue: Queue, parents: Sequence[bytes]
+    conn: RedisConnection, queue: Queue, parents: Sequence[bytes]
 ) -> set[bytes]:
     """Return the waiting parents whose dependencies set is missing."""
     commands: list[Command] = []
@@ -132,7 +132,7 @@ def find_childless_parents(
         # Order matters, since the last child empties the set and releases the parent atomically.
         commands.append(("EXISTS", queue.key(job + b":dependencies")))
         commands.append(("ZSCORE", queue.key("waiting-children"), job))
-    replies = iter(execute_pipeline(link, commands))
+    replies = iter(execute_pipeline(conn, commands))
     return {
         job
         for job, has_children, score in zip(parents, replies, replies, strict=True)
@@ -141,14 +141,14 @@ def find_childless_parents(
 
 
 def mark_stopped_schedulers(
-    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+    table: JobTable, entry: QueueEntry, conn: RedisConnection, queue: Queue
 ) -> None:
     """Mark the next job as missing for each scheduler stopped by an eviction."""
     lines = table.iter_metadata_lines(entry, is_removal=False)
     schedulers = [line for line in lines if isinstance(line, SchedulerLine)]
     changes = "state = 'delayed', place = NULL, detail = ?, step = max(step, 1), presence = ''"
     for scheduler, live in zip(
-        schedulers, stuck.read_due_times(link, queue, schedulers), strict=True
+        schedulers, stuck.read_due_times(conn, queue, schedulers), strict=True
     ):
         due = scheduler.due_ms
         # If the scheduler still points to a job that has run, that job ran without its data.

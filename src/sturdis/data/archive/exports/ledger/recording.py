@@ -219,21 +219,21 @@ def _collect_queue_evidence(
         now = later.queues.get(name)
         signs = mistaken_identity.collect_reset_signs(entry, now, has_flush=has_flush)
         may_reuse_ids = bool(table.restart or signs.has_counter_fallen or signs.has_flush)
-        with server.select(name) as (link, queue):
+        with server.select(name) as (conn, queue):
             # An export does not find a queue whose `id` and `meta` were evicted.
             if has_evictions and name not in later.queues:
-                evidence.mark_live_jobs(table, entry, link, queue)
+                evidence.mark_live_jobs(table, entry, conn, queue)
             held_jobs.fill_released_jobs(table, entry)
-            held_jobs.find_unseen_releases(table, entry, link, queue, may_reuse_ids=may_reuse_ids)
-            evidence.load_restore_markers(table, entry, link, queue)
+            held_jobs.find_unseen_releases(table, entry, conn, queue, may_reuse_ids=may_reuse_ids)
+            evidence.load_restore_markers(table, entry, conn, queue)
         mistaken_identity.undo_events_of_other_jobs(table, entry, signs)
         evidence.mark_overwritten_jobs(table, entry, now)
         evidence.detect_counter_reset(
             table, entry, now.progress if now else None, is_followed=name in followed
         )
         if entry.inheritors and now:
-            with server.select(name) as (link, queue):
-                stranded.mark_stranded_jobs(table, entry, link, queue)
+            with server.select(name) as (conn, queue):
+                stranded.mark_stranded_jobs(table, entry, conn, queue)
 
 
 def _group_across_queues(
@@ -335,8 +335,8 @@ def _mark_drained_jobs(table: JobTable, server: PairedServer) -> None:
     """Mark jobs that ran without data because a drain left their IDs in the wait list."""
     for name, entry in table.changed_entries.items():
         if partial.may_have_drained_ids(table, entry):
-            with server.select(name) as (link, queue):
-                partial.mark_stub_jobs(table, entry, link, queue)
+            with server.select(name) as (conn, queue):
+                partial.mark_stub_jobs(table, entry, conn, queue)
 
 
 def _mark_evicted_jobs(table: JobTable, server: PairedServer, evictions: int) -> None:
@@ -344,12 +344,12 @@ def _mark_evicted_jobs(table: JobTable, server: PairedServer, evictions: int) ->
     traceless = {}
     unexplained = evictions
     for name, entry in table.changed_entries.items():
-        with server.select(name) as (link, queue):
-            partial.exclude_completed_orphans(table, entry, link, queue)
-            traceless[name] = partial.mark_stub_jobs(table, entry, link, queue)
+        with server.select(name) as (conn, queue):
+            partial.exclude_completed_orphans(table, entry, conn, queue)
+            traceless[name] = partial.mark_stub_jobs(table, entry, conn, queue)
             unexplained -= partial.count_missing(table, entry)
             unexplained -= partial.count_missing_lists(table, entry)
-            unexplained -= partial.mark_childless_parents(table, entry, link, queue)
+            unexplained -= partial.mark_childless_parents(table, entry, conn, queue)
     # Jobs that left no hash are suspect only if the known missing jobs do not cover all evictions.
     may_evict_jobs = unexplained > 0 and live.may_any_master_evict_jobs(server.masters)
     changes = "state = 'waiting', presence = 'traceless'"
@@ -359,8 +359,8 @@ def _mark_evicted_jobs(table: JobTable, server: PairedServer, evictions: int) ->
         # If both of its keys are evicted, a scheduler looks as if the application had removed it.
         if unexplained < evictions:
             entry.unscheduled.clear()
-        with server.select(name) as (link, queue):
-            partial.mark_stopped_schedulers(table, entry, link, queue)
+        with server.select(name) as (conn, queue):
+            partial.mark_stopped_schedulers(table, entry, conn, queue)
 
 
 def _collect_server_evidence(

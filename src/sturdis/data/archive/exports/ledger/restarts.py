@@ -198,8 +198,8 @@ def exclude_held_jobs(table: JobTable, server: PairedServer) -> None:
         rollback = next((gap for gap in entry.gaps if gap.kind == "rollback"), None)
         if rollback is None or entry.is_bull:
             continue
-        with server.select(name) as (link, queue):
-            for event in events.read(link, queue, "", events.read_last_id(link, queue)):
+        with server.select(name) as (conn, queue):
+            for event in events.read(conn, queue, "", events.read_last_id(conn, queue)):
                 job = rollbacks.get_held_job(event.fields)
                 if job is None:
                     continue
@@ -234,8 +234,8 @@ def has_backed_up_data(
     for name, event in candidates:
         checks[name] += 1
         if checks[name] <= MAX_EVENTS_CHECKED:
-            with server.select(name) as (link, queue):
-                if events.has_events(link, queue, event):
+            with server.select(name) as (conn, queue):
+                if events.has_events(conn, queue, event):
                     return True
     return False
 

@@ -313,7 +313,7 @@ class ChainReviewer:
         """Scan the segments that have not been reviewed yet."""
         review = self._review
         objects = self._chain.segments
-        start = max(0, sum(entry.place.offset <= review.offset for entry in objects) - 1)
+        start = max(0, sum(entry.position.offset <= review.offset for entry in objects) - 1)
         unread = replace(self._chain, segments=objects[start:])
         self._detector.register_queues(review.bases)
         review.bases = self._detector.bases

@@ -91,8 +91,8 @@ def list_index_objects(store: Store) -> dict[str, list[str]]:
 def slice_chain(chain: Chain, start: int, end: int | None = None) -> Chain:
     """Return a copy of a chain with only the objects that cover the given offset range."""
     stored = chain.segments
-    first = max(0, sum(entry.place.offset <= start for entry in stored) - 1)
-    covering = (entry for entry in stored[first:] if end is None or entry.place.offset < end)
+    first = max(0, sum(entry.position.offset <= start for entry in stored) - 1)
+    covering = (entry for entry in stored[first:] if end is None or entry.position.offset < end)
     return replace(chain, segments=tuple(covering))
 
 
@@ -132,7 +132,7 @@ class DeletionIndex:
         if not chain.segments:
             return
         detector = DeletionDetector(bases)
-        cursor = chain.segments[0].place.offset
+        cursor = chain.segments[0].position.offset
         end = self._read_end_offset(chain)
 
         def scan_range(start: int, stop: int | None) -> Iterator[DeletionTrace]:

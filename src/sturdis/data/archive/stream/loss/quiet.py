@@ -42,14 +42,14 @@ def find_quiet_losses(
             )
 
 
-def is_restored(link: RedisConnection, loss: QuietLoss) -> bool:
+def is_restored(conn: RedisConnection, loss: QuietLoss) -> bool:
     """Return whether the server has recorded this loss as restored.
 
     Raises:
         RefusedError: The user lacks permission to read the queues.
     """
     for queue in loss.queues:
-        with keyspace.using_database(link, queue.db or 0):
-            if not history.is_file_restored(link, queue, loss.file):
+        with keyspace.using_database(conn, queue.db or 0):
+            if not history.is_file_restored(conn, queue, loss.file):
                 return False
     return True

@@ -42,7 +42,7 @@ class ChainReplay(Generic[_Model]):
         self._store = store
         self._chain = chain
         self._checkpoint = checkpoint
-        self.place = find_snapshot_before(chain, offset)
+        self.position = find_snapshot_before(chain, offset)
         self._units: Iterator[WriteUnit] | None = None
         self.model = model
 
@@ -55,7 +55,7 @@ class ChainReplay(Generic[_Model]):
         """
         if self._units is None:
             self._units = self._load()
-        if offset > self.place.offset:
+        if offset > self.position.offset:
             for unit in self._units:
                 if unit.offset >= offset:
                     self._units = joined((unit,), self._units)
@@ -67,7 +67,7 @@ class ChainReplay(Generic[_Model]):
     def _load(self) -> Iterator[WriteUnit]:
         store = self._store
         chain = self._chain
-        snapshot = self.place
+        snapshot = self.position
         record = segments.read_record(store, chain, snapshot)
         for db, key in snapshot_keys.iter_keys(
             segments.read_snapshot(store, chain, snapshot, record)
@@ -111,7 +111,7 @@ class ChainCursor(Generic[_Model]):
 
     def seek(self, offset: int) -> _Model:
         """Return the model just before `offset`. Raises like `ChainReplay.advance`."""
-        if self._replay and self._replay.place != find_snapshot_before(self._chain, offset):
+        if self._replay and self._replay.position != find_snapshot_before(self._chain, offset):
             self.close()
         if self._replay is None:
             model = self._create_model()

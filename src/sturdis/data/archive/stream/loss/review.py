@@ -144,7 +144,7 @@ def update(
                 review.bases = set()
             if quiet and quiet.chain == chain.name and not (review.losses or review.above_counter):
                 review.bases |= quiet.bases
-                listed_offset = chain.segments[-1].place.offset if chain.segments else 0
+                listed_offset = chain.segments[-1].position.offset if chain.segments else 0
                 if quiet.start <= review.offset:
                     review.offset = max(review.offset, min(quiet.end, listed_offset))
             with suppress_codes("archive.key"):  # `status` reports missing encryption keys

@@ -41,17 +41,17 @@ class ComparisonError(Exception):
 class _LiveInventory(JobInventory):
     """A job inventory built by looking up known jobs on a running server."""
 
-    def __init__(self, link: RedisConnection) -> None:
+    def __init__(self, conn: RedisConnection) -> None:
         super().__init__()
-        self._link = link
+        self._conn = conn
 
     def read_queue(self, queue: Queue, jobs: Iterator[InventoryJob]) -> None:
         """Read a queue's keys and the given jobs from the server."""
-        link = self._link
+        conn = self._conn
         db = queue.db or 0
-        with keyspace.using_database(link, db):
+        with keyspace.using_database(conn, db):
             self._read_jobs(queue, (job.id for job in jobs))
-            (content,) = reader.read_keys(link, "hash", [queue.key(RESTORE_MARKERS_SUFFIX)])
+            (content,) = reader.read_keys(conn, "hash", [queue.key(RESTORE_MARKERS_SUFFIX)])
             values = [*map(to_bytes, content)]
             marks = dict(zip(values[::2], values[1::2], strict=True))
             # A restore may be running. It raises the counter, and writes a job before its marker.
@@ -59,7 +59,7 @@ class _LiveInventory(JobInventory):
             ids = (name for job in restored for name in (job[0], b"%b-%d" % job))
             self._read_jobs(queue, ids)
             counter, has_meta = execute_pipeline(
-                link, [("GET", queue.key("id")), ("EXISTS", queue.key("meta"))]
+                conn, [("GET", queue.key("id")), ("EXISTS", queue.key("meta"))]
             )
         if isinstance(counter, bytes):
             self._set_part(db, queue.key(b"id"), counter)
@@ -69,19 +69,19 @@ class _LiveInventory(JobInventory):
 
     def _read_jobs(self, queue: Queue, ids: Iterator[bytes]) -> None:
         while keys := [*map(queue.key, islice(ids, BATCH_SIZE))]:
-            timestamps = execute_pipeline(self._link, [("HGET", key, "timestamp") for key in keys])
+            timestamps = execute_pipeline(self._conn, [("HGET", key, "timestamp") for key in keys])
             for key, timestamp in zip(keys, timestamps, strict=True):
                 if isinstance(timestamp, bytes):
                     self._set_fields(queue.db or 0, key, {b"timestamp": timestamp, b"opts": b""})
 
     def events_since(self, queue: Queue, since: EventId) -> EventStreamSummary:
         """See the base class. Events are read after the jobs, so they cover every run."""
-        with keyspace.using_database(self._link, queue.db or 0):
-            return restored_jobs.summarize_live_events(self._link, queue, since)
+        with keyspace.using_database(self._conn, queue.db or 0):
+            return restored_jobs.summarize_live_events(self._conn, queue, since)
 
 
 def find_lost_queues(
-    store: Store, chain: Chain, link: RedisConnection
+    store: Store, chain: Chain, conn: RedisConnection
 ) -> list[tuple[LossCause, LostQueue]]:
     """Return unfinished jobs that were definitely deleted after a backup chain ended.
 
@@ -92,7 +92,7 @@ def find_lost_queues(
         ArchiveError: `archive.store`.
     """
     try:
-        return [*_compare(store, chain, link)]
+        return [*_compare(store, chain, conn)]
     except ArchiveError as error:
         if error.code not in UNREADABLE_ERROR_CODES:
             raise
@@ -102,10 +102,10 @@ def find_lost_queues(
 
 
 def _compare(
-    store: Store, chain: Chain, link: RedisConnection
+    store: Store, chain: Chain, conn: RedisConnection
 ) -> Iterator[tuple[LossCause, LostQueue]]:
     offset = segments.read_end_position(store, chain).offset
-    with closing(JobInventory()) as before, closing(_LiveInventory(link)) as after:
+    with closing(JobInventory()) as before, closing(_LiveInventory(conn)) as after:
         ChainReplay(
             store=store, chain=chain, offset=offset, model=before, checkpoint=lambda: None
         ).advance(offset)
@@ -117,14 +117,14 @@ def _compare(
             if not (comparison.was_drained or comparison.was_rolled_back):
                 continue
             lost = job_inventory.find_lost_jobs(queue, before, after, comparison)
-            if lost.schedulers and _has_schedulers(link, queue, len(lost.schedulers)):
+            if lost.schedulers and _has_schedulers(conn, queue, len(lost.schedulers)):
                 lost.schedulers.clear()
             if lost.jobs:
                 yield "drain" if comparison.was_drained else "obliterate", lost
 
 
-def _has_schedulers(link: RedisConnection, queue: Queue, number: int) -> bool:
+def _has_schedulers(conn: RedisConnection, queue: Queue, number: int) -> bool:
     """Return whether the queue has at least `number` schedulers again."""
-    with keyspace.using_database(link, queue.db or 0):
-        (registered,) = execute_pipeline(link, [("ZCARD", queue.key("repeat"))])
+    with keyspace.using_database(conn, queue.db or 0):
+        (registered,) = execute_pipeline(conn, [("ZCARD", queue.key("repeat"))])
     return isinstance(registered, int) and registered >= number

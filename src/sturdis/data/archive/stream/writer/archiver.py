@@ -129,7 +129,7 @@ class Archiver(ArchiverState):
     def _open_archive(self) -> ResumePosition | None:
         """Create or open the archive, and return the position to resume from."""
         chains = segments.open_for_writing(self.store, self.owner)
-        encryption.report_recipients(self.store, self.tell)
+        encryption.report_recipients(self.store, self.notify)
         has_new_keys = encryption.needs_new_chain(self.store, chains)
         position = succession.find_resume_position(self.store, chains)
         if position is not None and (
@@ -147,7 +147,7 @@ class Archiver(ArchiverState):
         )
         self.stamps.last_ms = max(ends)
         if not supports_atomic_create(self.store):
-            self.tell(AtomicCreateUnsupported(str(self.store)))
+            self.notify(AtomicCreateUnsupported(str(self.store)))
         return None if has_new_keys else position
 
     def run_with_retries(self, stop: Event) -> None:
@@ -212,7 +212,7 @@ def run_in_background(archiver: Archiver) -> Iterator[None]:
         try:
             archiver.run_with_retries(stop)
         except SturdisError as error:
-            archiver.tell(ArchiverFailed(error.what, error.why, error.do))
+            archiver.notify(ArchiverFailed(error.what, error.why, error.do))
 
     thread = Thread(target=run, name="archiver")
     thread.start()

@@ -78,7 +78,7 @@ class ArchiverState:
         self,
         address: Address,
         store: Store,
-        tell: Callable[[Notice], None],
+        notify: Callable[[Notice], None],
         *,
         every: float = SEGMENT_INTERVAL_SECONDS,
         merging: SegmentMerger | None = None,
@@ -106,7 +106,7 @@ class ArchiverState:
         self.recorded_as = recorded_as
         self._advice = advice
         self.store = store
-        self.tell = tell
+        self.notify = notify
         self.most_behind = (
             math.inf if max_loss is None else liveness.compute_max_upload_lag(max_loss)
         )
@@ -131,7 +131,7 @@ class ArchiverState:
         self.chain_watch: ChainMonitor | None = None
         self.losses = LossMonitor(self.segment_cache)
         self.indexer = Indexer(store, self.losses)
-        self.lease = Lease(store, self._can_keep_lease, tell, expect, auto_restore=auto_restore)
+        self.lease = Lease(store, self._can_keep_lease, notify, expect, auto_restore=auto_restore)
         self.lease.is_server_stopped = self._is_server_stopped
         self.stamps = TimestampGenerator()
         self.proof_seconds: float | None = None
@@ -174,7 +174,7 @@ class ArchiverState:
         self._failures += 1
         self._failing_since = self._failing_since or time.monotonic()
         if self._failures == FAILURES_BEFORE_ALERT:
-            self.tell(BackupInterrupted(what, why, code))
+            self.notify(BackupInterrupted(what, why, code))
 
     def report_delay(self, what: str, why: str, code: str = "") -> None:
         """Report immediately that the backup is lagging, unless already reported."""
@@ -184,9 +184,9 @@ class ArchiverState:
 
     def report_progress(self, notice: Notice) -> None:
         """Report progress, plus a recovery notice if a failure was previously reported."""
-        self.tell(notice)
+        self.notify(notice)
         if self._failures >= FAILURES_BEFORE_ALERT and self._failing_since is not None:
-            self.tell(BackupRecovered(time.monotonic() - self._failing_since))
+            self.notify(BackupRecovered(time.monotonic() - self._failing_since))
         self._failures = 0
         self._failing_since = None
         self._reported.discard(LOW_MEMORY_REPORT_KEY)
@@ -213,7 +213,7 @@ class ArchiverState:
             return
         if risk := stale_snapshot.read_risk(self.address, was_written=was_written):
             self._has_warned_of_snapshot = True
-            self.tell(risk.to_notice())
+            self.notify(risk.to_notice())
 
     def report_data_loss(self, found: DetectedLoss | None) -> None:
         """Report each loss of jobs or keys once."""
@@ -224,7 +224,7 @@ class ArchiverState:
             self._reported.add(name)
             server = self.recorded_as or str(self.address.without_login())
             advice = self._advice or BackupCommandBuilder(str(self.store), server)
-            self.tell(found.to_notice(advice.store, advice.target, advice.options))
+            self.notify(found.to_notice(advice.store, advice.target, advice.options))
 
 
 LOW_MEMORY_REPORT_KEY = ("archive.no_room",)

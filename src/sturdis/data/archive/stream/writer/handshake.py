@@ -119,7 +119,7 @@ class ReplicationHandshake:
         )
         self.position = None  # never resume a closed chain
         existing_chains = frozenset(chain.name for chain in chains if chain.snapshots)
-        archiver.tell(SnapshotStarted(server.server, server.keys))
+        archiver.notify(SnapshotStarted(server.server, server.keys))
         stamp = archiver.stamps.next()
         archiver.stamps.record(store, stamp)
         started_ms = stamp.time_ms

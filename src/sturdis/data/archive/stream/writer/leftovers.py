@@ -29,7 +29,7 @@ def find_leftovers(sizes: Mapping[str, int], until_ms: int) -> Iterator[Leftover
     settled = {}
     for chain, following in zip(chains, (*chains[1:], None), strict=False):
         # A merge can wait for one more segment, whose time is in the name of the object after that.
-        starts_ms = [stored.place.time_ms for stored in chain.segments[2:]]
+        starts_ms = [stored.position.time_ms for stored in chain.segments[2:]]
         starts_ms += [following.started_ms] * 2 if following else []
         pairs = zip(chain.segments, starts_ms, strict=False)
         settled[chain.name] = (chain, [stored for stored, time_ms in pairs if time_ms < until_ms])

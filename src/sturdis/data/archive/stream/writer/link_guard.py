@@ -41,23 +41,23 @@ class LinkGuard:
 
     def __init__(
         self,
-        link: ReplicationConnection,
+        conn: ReplicationConnection,
         read_info: Callable[[], Mapping[str, str]],
         *,
         tracks_lag: bool = False,
     ) -> None:
-        self._link = link
+        self._conn = conn
         self._read_info = read_info
         self._tracks_lag = tracks_lag
         self._offsets: deque[tuple[int, float]] = deque()
         """The server's offsets that have not been read yet, and when each was sampled."""
         self._recent_offsets: deque[tuple[int, float]] = deque(
-            [(get_int_field(link.info, "master_repl_offset"), time.monotonic())],
+            [(get_int_field(conn.info, "master_repl_offset"), time.monotonic())],
             maxlen=round(MAX_SAMPLE_AGE_SECONDS / URGENT_POLL_SECONDS),
         )
         self._read_at = -math.inf
         self._is_ack_requested = False
-        self.info: Mapping[str, str] = link.info
+        self.info: Mapping[str, str] = conn.info
         """The last INFO that could be read."""
         self.is_blind = False
         """Whether the last poll failed, so that a shutdown would go unnoticed."""
@@ -112,5 +112,5 @@ class LinkGuard:
                     self._offsets.append(sample)
             self.info = info or self.info
             if is_shutting_down(info):
-                self._link.disconnect(SHUTDOWN_REASON)
+                self._conn.disconnect(SHUTDOWN_REASON)
                 return

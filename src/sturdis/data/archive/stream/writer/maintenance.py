@@ -223,7 +223,7 @@ class MaintenanceScheduler:
     def running(self) -> Iterator[None]:
         """Run scheduled maintenance in a background thread until the context exits."""
         if self._policy.keep is not None:
-            self._archiver.tell(PruningScheduled(self._policy.interval, self._policy.keep))
+            self._archiver.notify(PruningScheduled(self._policy.interval, self._policy.keep))
         thread = Thread(target=self._schedule, name="maintenance")
         thread.start()
         try:
@@ -312,7 +312,7 @@ class MaintenanceScheduler:
             )
             is_useful = (is_outgrown or is_stale) and not delay
             if is_stale and outcome.needs_full_resync and archiver.most_behind != math.inf:
-                archiver.tell(_NO_SNAPSHOT_NOTICE)
+                archiver.notify(_NO_SNAPSHOT_NOTICE)
         is_resync_justified = outcome.is_damaged or (is_useful and archiver.most_behind == math.inf)
         should_resync = outcome.needs_full_resync and is_resync_justified and is_same_chain
         # Snapshots must be written by the backed-up server version. If it is not installed, the
@@ -324,7 +324,7 @@ class MaintenanceScheduler:
         )
         for notice in outcome.notices:
             if not (is_remedied and notice is outcome.failed):
-                archiver.tell(notice)
+                archiver.notify(notice)
         if should_resync:
             archiver.wants_snapshot.set()
         return outcome

@@ -67,7 +67,7 @@ class SegmentMerger:
         self._leftovers.schedule(item for item in overdue if item.name not in own_names)
         self._leftovers.remove_some()
 
-    def add(self, chain: str, place: StreamPosition, content: bytes) -> None:
+    def add(self, chain: str, position: StreamPosition, content: bytes) -> None:
         """Add a stored segment, and merge when there are enough.
 
         A failed merge leaves the segments unchanged.
@@ -76,7 +76,7 @@ class SegmentMerger:
             self._chain = Chain(chain, (), ())
             self._waiting = ([], [])
         with suppress(ArchiveError):
-            self._add(0, SegmentObject(place), content)
+            self._add(0, SegmentObject(position), content)
         self._leftovers.remove_some()
 
     def _add(self, level: int, stored: SegmentObject, content: bytes) -> None:
@@ -88,7 +88,7 @@ class SegmentMerger:
             waiting.clear()
         waiting.append((stored, content))
         size = sum(len(packed) for _stored, packed in waiting)
-        stream = stored.place.offset - waiting[0][0].place.offset
+        stream = stored.position.offset - waiting[0][0].position.offset
         is_large = size >= MAX_COMPRESSED_BYTES or stream >= MAX_STREAM_BYTES
         if len(waiting) >= (BATCH_SIZE if level else self._batch_size) or is_large:
             self._merge(level)
@@ -100,12 +100,12 @@ class SegmentMerger:
             return
         first = waiting[0][0]
         last = waiting[-1][0]
-        merged = SegmentObject(first.place, last.next_number - first.number)
+        merged = SegmentObject(first.position, last.next_number - first.number)
         content = segments.merge_compressed(packed for _stored, packed in waiting)
         self._uploads.create(self._chain.segment_name(merged), content)
         until = time.monotonic() + self._kept_seconds
         self._merged += [(until, self._chain.segment_name(stored)) for stored, _content in waiting]
-        if not level and 4 * (last.place.offset - first.place.offset) < MAX_STREAM_BYTES:
+        if not level and 4 * (last.position.offset - first.position.offset) < MAX_STREAM_BYTES:
             self._add(1, merged, content)
         self._remove_expired()
 

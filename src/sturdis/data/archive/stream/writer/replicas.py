@@ -221,11 +221,11 @@ def discover_master(sentinel: Address) -> Address:
     for host in sorted({str(entry[4][0]) for entry in resolved}):
         try:
             address = replace(sentinel, host=host)
-            with RedisConnection(address, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as link:
-                masters = link.call("SENTINEL", "MASTERS")
+            with RedisConnection(address, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as conn:
+                masters = conn.call("SENTINEL", "MASTERS")
                 if isinstance(masters, tuple) and len(masters) == 1:
                     name = sentinels.parse_fields(masters[0])["name"]
-                    views.append(sentinels.query_master(link.call, name))
+                    views.append(sentinels.query_master(conn.call, name))
         except TargetError as error:
             why = error.why
     master = sentinels.get_host_and_port(sentinels.choose_master(views))
@@ -240,6 +240,6 @@ def discover_master(sentinel: Address) -> Address:
 
 
 def _read_replication_info(server: Address) -> Mapping[str, str]:
-    with RedisConnection(server, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as link:
-        info = client.info(link, "replication")
+    with RedisConnection(server, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as conn:
+        info = client.info(conn, "replication")
     return {} if isinstance(info, Unavailable) else info
