@@ -20,7 +20,7 @@ help:
 	@echo "Contribute:"
 	@echo "  make test            run the quick tests (TESTS=path selects a file or directory)"
 	@echo "  make test-all        also run the slow tests (THOROUGH=1 adds the exhaustive tests)"
-	@echo "  make lint            check formatting, and run ruff, mypy and import-linter"
+	@echo "  make lint            check formatting, and run ruff, vulture, mypy and import-linter"
 	@echo "  make check           run make lint and make test"
 	@echo "  make format          format the code"
 	@echo "  make coverage        run the quick tests with branch coverage (ALL=1 adds the slow tests)"
@@ -133,6 +133,7 @@ endif
 lint: .venv/dev.stamp
 	@$(RUN)/ruff format --check --quiet .
 	@$(RUN)/ruff check --quiet .
+	@$(RUN)/vulture
 	@$(RUN)/mypy
 	@$(RUN)/lint-imports --no-cache
 

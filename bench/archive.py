@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from threading import Event
 from typing import NamedTuple
@@ -25,7 +25,6 @@ from bench.throughput import LoadResult, has_bullmq, start_bullmq_load
 from sturdis.access.local import binaries, ports
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model import replies
@@ -119,7 +118,7 @@ def has_snapshot(store: str) -> bool:
 def read_stored_offset(conn: RedisConnection) -> int | None:
     """Return the replication offset of the backup, or None if no backup is running yet."""
     info = client.info(conn, "replication")
-    return archive.stored_offset(info) if isinstance(info, dict) else None
+    return stored_offset(info) if isinstance(info, dict) else None
 
 
 def iter_cpu_per_job(load: Callable[[int], LoadResult], server: BareServer) -> Iterator[float]:
@@ -289,3 +288,11 @@ def load(server: str, folder: Path) -> ResourceUsage:
 
 if __name__ == "__main__":
     sys.exit(0 if run(*map(int, sys.argv[1:])) else 1)
+
+
+def stored_offset(info: Mapping[str, str]) -> int | None:
+    """Return the backup's acknowledged offset from INFO, or None if it is not connected."""
+    return max(
+        (replies.get_int_field(archiver, "offset") for archiver in replies.find_archivers(info)),
+        default=None,
+    )

@@ -10,10 +10,11 @@ from typing import Any
 
 from tests.cluster import clusters
 from tests.cluster.clusters import Cluster
+from tests.support.spec_text import parse
 
 from bench.figures import check_baseline_ratio, wall_ms
 from sturdis.model.render import objects, workload
-from sturdis.model.spec import Spec, file
+from sturdis.model.spec import Spec
 
 PAIRS = 10
 MAX_RATIO = 1.5
@@ -34,8 +35,8 @@ def run() -> bool:
         print(f"pod restart: {cluster}: nothing to measure on")
         return True
     with cluster.namespace("bench-bare"), cluster.namespace("bench-ours"):
-        ours = file.parse(f"namespace: bench-ours\n{SPEC}", source="bench")
-        bare = file.parse(f"namespace: bench-bare\n{SPEC}", source="bench")
+        ours = parse(f"namespace: bench-ours\n{SPEC}", source="bench")
+        bare = parse(f"namespace: bench-bare\n{SPEC}", source="bench")
         _deploy(cluster, list(objects.deployment(ours).values()))
         _deploy(cluster, _build_baseline_manifests(bare))
         for namespace in ("bench-bare", "bench-ours"):

@@ -67,7 +67,7 @@ def start_setup(stack: ExitStack, folder: Path, commands: Sequence[Sequence[str]
         "HOME": str(folder),
         "REDIS_URL": f"redis://127.0.0.1:{server.port}",
         "STURDIS_BACKUP": f"s3://{BUCKET}/{folder.name}",
-        "STURDIS_NOTIFY": f"json://{stack.enter_context(hook()).place}",  # through Apprise
+        "STURDIS_NOTIFY": f"json://{stack.enter_context(hook()).endpoint}",  # through Apprise
     }
 
     def start(*command: object) -> int:

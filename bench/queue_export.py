@@ -15,6 +15,7 @@ from tests.support.servers import LOOPBACK, Server, start_server
 
 from bench import queues
 from bench.figures import check_at_most
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.queues import change_rules, restore
 from sturdis.queues.export_run import export
 from sturdis.queues.find import JobSearch
@@ -83,9 +84,7 @@ def measure_partial_restore(server: Server, folder: Path, size: int) -> tuple[bo
     with contextlib.closing(queues.TimedConnection(server)) as conn:
         queues.cost_ms(server, "wait", size, partial(remove, conn))
         conn.steps = []
-        assert (
-            restore.restore(conn, file, restore.read_summary(file), lambda _back: None).back == jobs
-        )
+        assert restore.restore(conn, file, read_summary(file), lambda _back: None).back == jobs
         cost = sum(conn.steps) / jobs
         trips = 100 * len(conn.steps) / jobs
         passed = check_at_most(f"restore of {jobs:,}: round trips for 100 jobs", trips, 10, "")

@@ -39,7 +39,9 @@ from sturdis.health.watch.history import (
     MemoryReading,
     RoundMetrics,
 )
-from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS, Watcher, WatchSettings, WatchView
+from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS, Watcher
+from sturdis.health.watch.settings import WatchSettings
+from sturdis.health.watch.view import WatchView
 from sturdis.model.target import TargetRequest
 
 JOBS = 200_000
@@ -299,7 +301,7 @@ def memory(path: str) -> bool:
             fill(conn, f"queue-{number:04}", JOBS // MANY_QUEUES)
         receiver.status = 500
         peaks = []
-        options = ("--notify", f"json://{receiver.place}", "--repeat", "1ms")
+        options = ("--notify", f"json://{receiver.endpoint}", "--repeat", "1ms")
         with start_watch(server, *options) as (watch, page):
             failures = (line for line in watch.stderr if "is retried" in line)
             for _failure in itertools.islice(failures, MEMORY_TEST_ROUNDS):
@@ -346,7 +348,7 @@ def rounds(path: str, wanted: int = DEFAULT_ROUNDS) -> bool:
         hook() as receiver,
     ):
         conn.call_all(build_waiting_queue("mails", 3))
-        options = ("--notify", f"json://{receiver.place}", "--heartbeat", receiver.url)
+        options = ("--notify", f"json://{receiver.endpoint}", "--heartbeat", receiver.url)
         files = [server.folder / "state" / name for name in ("state.json", "history.db")]
         with start_watch(server, *options) as (watch, page):
             for done in range(20, wanted + 1, 20):

@@ -13,13 +13,13 @@ from functools import cache
 from pathlib import Path
 
 import msgspec
+from tests.support.drill_runs import run_drill
 
 from bench.durability import plan
 from bench.durability.plan import BatchRequest
 from bench.durability.results import ROOT, Batch, Host
 from sturdis.access.local import binaries
 from sturdis.drill import ledger, scenario_files, verdict
-from sturdis.drill import run as drill_run
 from sturdis.drill.configurations import DEFAULT_CONFIGURATION
 from sturdis.drill.ledger import LostJob
 from sturdis.drill.report import DrillOptions
@@ -57,9 +57,7 @@ def run(wanted: BatchRequest) -> Batch:
         modules=str(ROOT / "examples/bullmq"),
     )
     began = time.monotonic()
-    outcome = drill_run.run_drill(
-        scenario, choices, seed=wanted.seed, rounds=wanted.rounds, folder=folder
-    )
+    outcome = run_drill(scenario, choices, seed=wanted.seed, rounds=wanted.rounds, folder=folder)
     batch = summarize_run(wanted, scenario, outcome, time.monotonic() - began)
     if batch.verdict is Verdict.PASS:
         shutil.rmtree(folder)

@@ -14,8 +14,8 @@ from pathlib import Path
 from tests import matrix
 
 from bench.durability import tables
+from sturdis.access.local.clock import wait_for
 from sturdis.drill.configurations import CONFIGURATIONS, DEFAULT_CONFIGURATION
-from sturdis.drill.faults import rig_fault
 from sturdis.drill.journal import Journal
 from sturdis.drill.local.rig import RigConfig, ServerRig
 from sturdis.model.replies import ErrorReply
@@ -87,9 +87,7 @@ def inject_disk_failure(rig: ServerRig) -> str:
         shutil.rmtree(rig.data)
         rig.call("BGSAVE")
         failed = "a snapshot"
-    if not rig_fault.wait_for(
-        lambda: isinstance(rig.call("SET", "a", "b"), ErrorReply), TIMEOUT_SECONDS
-    ):
+    if not wait_for(lambda: isinstance(rig.call("SET", "a", "b"), ErrorReply), TIMEOUT_SECONDS):
         raise TimeoutError("the server still takes writes")
     return failed
 

@@ -18,7 +18,9 @@ from tests.support.examining import HOST_FINDING_IDS, SETTINGS
 from tests.support.faults import url_of
 from tests.support.servers import start_server
 
-from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
+from sturdis.health.watch.view import WatchView
 from sturdis.model.target import TargetRequest
 
 EXPECTED_ALERTS = {

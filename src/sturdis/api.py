@@ -68,7 +68,8 @@ if TYPE_CHECKING:
     from sturdis.data.repair.run import repair
     from sturdis.data.restore.plan import parse_moment
     from sturdis.data.restore.run import RestoreRequest, restore
-    from sturdis.deploy.up.run import UpRequest, up
+    from sturdis.deploy.up.request import UpRequest
+    from sturdis.deploy.up.run import up
     from sturdis.errors import SturdisError
     from sturdis.health.doctor.run import doctor
     from sturdis.health.probe.run import probe

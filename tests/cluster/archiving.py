@@ -9,13 +9,14 @@ import ssl
 import threading
 
 from sturdis.access.connect.server import open_server
-from sturdis.data.archive import run as archive
+from sturdis.data.archive.log import log
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.replies import ErrorReply
 from sturdis.model.target import ClusterRequest
 from tests.cluster import deployments
 from tests.cluster.deployments import RunningDeployment
 from tests.cluster.machine.images import STURDIS
+from tests.support.backup_calls import list_chains
 from tests.support.buckets import BUCKET
 from tests.support.servers import wait_until
 from tests.support.tls_servers import Authority
@@ -103,7 +104,7 @@ def write(deployed, *commands):
 
     def is_stored():
         with contextlib.suppress(ArchiveError):
-            return any(archive.log(deployed.spec.archive.store, lambda entry: mark in entry.words))
+            return any(log(deployed.spec.archive.store, lambda entry: mark in entry.words))
         return False
 
     wait_until(is_stored, "the archive has it", every=0.5)
@@ -112,7 +113,7 @@ def write(deployed, *commands):
 def await_archiver(deployed):
     def has_snapshot():
         with contextlib.suppress(ArchiveError):
-            return any(chain.server for chain in archive.list_chains(deployed.spec.archive.store))
+            return any(chain.server for chain in list_chains(deployed.spec.archive.store))
         return False
 
     wait_until(has_snapshot, "the first snapshot is stored", every=0.5)

@@ -19,7 +19,7 @@ from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources.apps_v1 import StatefulSet
 from lightkube.resources.core_v1 import Namespace, PersistentVolume, Pod
 
-from sturdis.access.kubernetes.kubeconfig import load_lightkube_config
+from tests.cluster.lightkube_config import load_lightkube_config
 from tests.cluster.machine import places
 from tests.support.servers import wait_until
 

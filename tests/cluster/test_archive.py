@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
 from sturdis.data.archive.keys import using_keys
+from sturdis.data.archive.log import log
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError
 from sturdis.model.render import metadata
@@ -16,6 +16,7 @@ from tests.cluster import deployments
 from tests.cluster.archiving import SPEC, run_restore_test
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, RunningDeployment
+from tests.support.backup_calls import list_chains
 from tests.support.buckets import S3Server
 from tests.support.keys import Key
 from tests.support.running import sturdis
@@ -57,11 +58,11 @@ def test_restores_jobs_after_the_claim_is_deleted(archived: RunningDeployment):
 
     def is_followed() -> bool:
         with contextlib.suppress(ArchiveError):  # until the archiver has begun one
-            return any(chain.server for chain in archive.list_chains(store))
+            return any(chain.server for chain in list_chains(store))
         return False
 
     def is_stored(word: bytes) -> bool:
-        return any(archive.log(store, lambda command: word in command.words))
+        return any(log(store, lambda command: word in command.words))
 
     wait_until(is_followed, "the first snapshot is stored")
     assert archived.kubectl(*REDIS_CLI, "set", "greeting", "hello") == "OK\n"

@@ -18,6 +18,7 @@ from sturdis.model.spec import file as specfile
 from tests.cluster.clusters import Cluster
 from tests.support import SUPPORT
 from tests.support.servers import wait_until
+from tests.support.spec_text import parse
 
 DEFINITIONS = SUPPORT / "definitions"
 
@@ -76,7 +77,7 @@ def test_objects_pass_strict_validation_unchanged(text, cluster, namespace):
 @pytest.mark.parametrize("size", QUANTITIES)
 def test_quantities_round_trip(size, cluster, namespace):
     text = f"{{storage: {{size: '{size}'}}, memory: {{limit: 64Mi}}, environments: {{}}}}"
-    spec = specfile.parse(text, source="sturdis.yaml")
+    spec = parse(text, source="sturdis.yaml")
     manifest = objects.deployment(spec)["statefulset.yaml"]
     assert find_drift(manifest, dry_run_apply(cluster, namespace, manifest)) == []
 
@@ -93,7 +94,7 @@ def test_extra_objects_pass_strict_validation(path, cluster, namespace):
 
 
 def test_namespace_enforces_pod_security(cluster, namespace):
-    spec = specfile.parse("", source="sturdis.yaml")
+    spec = parse("", source="sturdis.yaml")
     levels = objects.deployment(spec)["namespace.yaml"]["metadata"]["labels"]
     labels = [f"{key}={value}" for key, value in levels.items() if key.startswith("pod-security")]
     cluster.kubectl("label", "namespace", namespace, *labels)

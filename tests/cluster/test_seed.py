@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from sturdis.model.render import objects, yamltext
-from sturdis.model.spec import file
 from tests.cluster.clusters import Cluster, Shell
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.xdist_group("namespace redis or Argo CD")
 
@@ -28,7 +28,7 @@ WAIT = "kubectl wait --for=condition=ready pod -n redis redis-0 --timeout=60s"
 @pytest.fixture(scope="module")
 def shell(cluster: Cluster) -> Iterator["Shell"]:
     """Give a shell beside the deployment in the namespace that the commands name."""
-    spec = file.parse(SPEC, source="sturdis.yaml")
+    spec = parse(SPEC, source="sturdis.yaml")
     with cluster.namespace("redis"):
         lines = "".join(f"{key}={secrets.token_hex(16)}\n" for key in KEYS)
         make = ("create", "secret", "generic", "redis-auth", "-n", "redis")

@@ -5,7 +5,7 @@ import secrets
 
 import pytest
 
-from sturdis.model.render.pod_scripts import STARTING_MARKER_PATH
+from sturdis.model.render.metadata import RUN_FOLDER
 from tests.cluster.applying import ApplyRunner
 from tests.cluster.deployments import RunningDeployment
 from tests.cluster.diagnosed import doctor
@@ -124,7 +124,7 @@ for file in /data/appendonlydir/*.rdb /data/appendonlydir/*.aof; do echo garbage
 """
 
 HAS_READ_ITS_FILES = f"""
-test -s {STARTING_MARKER_PATH} ||
+test -s {RUN_FOLDER}/starting ||
   REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis info persistence | grep -q ^loading:0
 """
 """Succeeds once the start script is waiting for a master, or the server has loaded its data."""

@@ -6,17 +6,18 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from sturdis.drill import ledger, run, scenario_files
+from sturdis.drill import ledger, scenario_files
 from sturdis.drill.events import AddAcknowledged, JobProcessed, ServerKilled
 from sturdis.drill.ledger import DuplicateCause, JobOutcome
 from sturdis.drill.load import log
 from sturdis.drill.load.plan import JobKind
-from sturdis.drill.report import DrillOptions, format_outcome
+from sturdis.drill.report import DrillOptions
 from sturdis.drill.scenario import Scenario
 from sturdis.drill.verdict import DrillOutcome
 from sturdis.errors import DrillError
 from sturdis.model.report import Verdict
 from tests import slow_disk, tiers
+from tests.support.drill_runs import format_outcome, run_drill
 from tests.support.running import SERVERS, run_local_server, write_executable
 from tests.support.servers import LOOPBACK, start_server
 
@@ -52,7 +53,7 @@ def make_kill_scenario(**load) -> Scenario:
 def run_kill_drill(url: str, rounds: int, folder: Path | None = None, **load) -> DrillOutcome:
     """Kill the server of an `up` so often under load."""
     choices = DrillOptions(target=url, modules=find_node_modules())
-    return run.run_drill(make_kill_scenario(**load), choices, seed=9, rounds=rounds, folder=folder)
+    return run_drill(make_kill_scenario(**load), choices, seed=9, rounds=rounds, folder=folder)
 
 
 @pytest.mark.slow
@@ -115,9 +116,6 @@ def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, report_
     # a client on a busy machine may read its reply when the next server serves: a reason of its own
     reported_counts = [int(reason.split()[0]) for reason in outcome.reasons if " lost " in reason]
     assert sum(reported_counts) == len(lost)
-    assert all(
-        f"Lost          {loss.uuid}" in "\n".join(format_outcome(outcome)) for loss in lost[:10]
-    )
     logged_events = log.read_events(tmp_path / "log")
     (kill,) = (event.at for event in logged_events if isinstance(event, ServerKilled))
     promised = {

@@ -1,11 +1,10 @@
 """Ledger verdicts: allowed losses, timing requirements and unknown outcomes."""
 
-import dataclasses
 
 import pytest
 from hypothesis import given
 
-from sturdis.drill import ledger, report, verdict
+from sturdis.drill import ledger, verdict
 from sturdis.drill.events import (
     AddAttempted,
     DataDestroyed,
@@ -15,6 +14,7 @@ from sturdis.drill.events import (
     ServerKilled,
 )
 from sturdis.drill.ledger import STALLED_REASON, JobLedger, JobOutcome
+from sturdis.drill.report import format_ledger
 from sturdis.drill.verdict import DrillOutcome, DrillTiming
 from sturdis.model.report import Verdict
 from tests.support.drills import (
@@ -206,17 +206,12 @@ def test_pass_requires_every_loss_to_be_excused(left):
         assert set(others) <= {JobOutcome.PROCESSED, JobOutcome.STALLED, JobOutcome.HELD}
 
 
-def test_record_lists_lost_jobs_and_notes_truncation():
+def test_record_counts_lost_jobs_and_notes_shortened_timing():
     parts = [part for number in range(12) for part in acknowledged(f"uuid-{number}", 500 + number)]
     left = make_drill(*parts, *killed(1, 1000))
     accounting = ledger.build_ledger(left.events, left.survey)
-    lines = report.format_outcome(
-        dataclasses.replace(evaluate_account(accounting), account=accounting, timing=SHORT)
-    )
+    lines = format_ledger(accounting, SHORT)
     assert "Acknowledged  0 processed, 12 lost" in lines
-    lost = "uuid-3 acknowledged 1970-01-01 00:00:00.503Z, 497ms before kill 1"
-    assert f"Lost          {lost}" in lines
-    assert "Lost          and 2 more" in lines
     assert any(
         "lock duration 2000ms, stalled interval 1000ms (shortened)" in line for line in lines
     )

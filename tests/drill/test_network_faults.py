@@ -7,13 +7,13 @@ import time
 
 import pytest
 
+from sturdis.access.local.clock import wait_for
 from sturdis.access.redis.client import RedisConnection
 from sturdis.drill.events import AddAcknowledged
 from sturdis.drill.fault_options import ClientStorm, CutConnections, Partition, SlowLink
 from sturdis.drill.faults import network
 from sturdis.drill.faults.network import ConnectionOutcome, Firewall, ProxyFault, probe_connection
 from sturdis.drill.faults.proxy import FaultInjectingProxy
-from sturdis.drill.faults.rig_fault import wait_for
 from sturdis.drill.journal import Journal
 from sturdis.drill.load.log import LedgerLog
 from sturdis.drill.local.rig import RigConfig

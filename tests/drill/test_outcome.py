@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from sturdis.drill import report
 from sturdis.drill import scenario as drill_scenario
 from sturdis.drill import verdict as drill_verdict
 from sturdis.drill.events import DataDestroyed, Event, PhaseEvent, PhaseName, ScannedJob
@@ -11,6 +10,7 @@ from sturdis.drill.scenario import AllowedLoss, MetricExpectation, PassCriteria
 from sturdis.drill.verdict import RunResult
 from sturdis.model.report import Verdict
 from tests.support import drills
+from tests.support.drill_runs import format_outcome
 
 pytestmark = pytest.mark.pure
 
@@ -74,7 +74,7 @@ def test_id_reuse_losses_must_be_allowed_or_expected():
     outcome = conclude_drill(*parts, expected=PassCriteria(AllowedLoss.NONE))
     assert outcome.verdict == Verdict.FAIL
     assert outcome.reasons[0] == "lost_to_reused_ids 1, but expected 0"
-    assert any(line.startswith("Reused IDs    1 ") for line in report.format_outcome(outcome))
+    assert any(line.startswith("Reused IDs    1 ") for line in format_outcome(outcome))
     assert conclude_drill(*parts, expected=PassCriteria(AllowedLoss.WINDOW)).verdict is Verdict.PASS
     no_reuse = PassCriteria(
         AllowedLoss.WINDOW, {"lost_to_reused_ids": MetricExpectation(at_most=0)}

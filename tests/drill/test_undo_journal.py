@@ -10,7 +10,6 @@ import pytest
 
 from sturdis.drill import journal as drill_journal
 from sturdis.drill import store, undo
-from sturdis.drill.cluster.deployment import HOOK_TIMEOUT_SECONDS
 from sturdis.drill.journal import Journal
 from sturdis.drill.undo import (
     KillProcess,
@@ -178,10 +177,6 @@ def test_undoes_other_steps_after_a_hook_prints_invalid_utf8(tmp_path, exit_code
         journal.close()
     assert not created_dir.exists()
     assert read_open_steps(tmp_path) == ([hook] if exit_code else [])
-
-
-def test_undo_hooks_get_as_much_time_as_fault_hooks():
-    assert drill_journal.COMMAND_TIMEOUT_SECONDS >= HOOK_TIMEOUT_SECONDS
 
 
 def test_failed_undo_does_not_print_the_arguments_of_a_hook():

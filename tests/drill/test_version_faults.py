@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import binaries
+from sturdis.access.local.clock import wait_for
 from sturdis.drill.fault_options import ServerDowngrade, ServerUpgrade
 from sturdis.drill.faults import trials
-from sturdis.drill.faults.rig_fault import wait_for
 from sturdis.drill.faults.trials import AofTrial, GeneratedAof
 from sturdis.drill.local.rig import RigConfig
 from sturdis.errors import DrillError

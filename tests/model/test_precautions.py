@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from sturdis.cli.shared.options import make_command_builder
 from sturdis.health.doctor.logs import findings, kinds
-from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.health.doctor.rules import server as doctor_server
 from sturdis.health.verify import checks
 from sturdis.model import precautions, providers
@@ -27,6 +26,7 @@ from sturdis.model.spec import Spec
 from sturdis.model.steps import DATA_LOSS_MARKER, make_step, render_steps
 from sturdis.text.units import capitalize
 from tests.support import healthy_facts
+from tests.support.answers import scan_log
 from tests.support.faults import url_of
 from tests.support.providers import fake_provider
 from tests.support.running import sturdis, with_sturdis

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from sturdis.access.bullmq import lists, pausing, reader, version_detection
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address, parse
 from sturdis.model.bullmq.queues import PauseRecord, Queue
@@ -20,7 +21,7 @@ from sturdis.queues.find import JobSearch
 from sturdis.queues.undo_file import UndoFile
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.queue_changes import dump_queue, put_back
+from tests.support.queue_changes import change_selected_jobs, dump_queue, put_back
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server
 
@@ -132,7 +133,7 @@ def test_removed_jobs_are_restored_unchanged(changed, found, is_lost, tmp_path):
     search = JobSearch(["completed", "failed", "delayed", "waiting", "prioritized"])
     with UndoFile(file) as export:
         selected = find.build_selection(find.find_jobs(conn, queue, search, lambda _total: None))
-        *_, removed = find.change_selected_jobs(
+        *_, removed = change_selected_jobs(
             conn, queue, action="remove", selected=selected, export=export, release=release
         )
     assert extract_job_state(dump_queue(conn, queue)) == {"failed": [], "waiting": []}
@@ -294,7 +295,7 @@ def test_many_jobs_are_retried_in_their_order(conn):
     selection = find.build_selection(
         find.find_jobs(conn, queue, JobSearch(["failed"]), lambda _total: None)
     )
-    *_, retried = find.change_selected_jobs(
+    *_, retried = change_selected_jobs(
         conn, queue, action="retry", selected=selection, export=UndoFile(None), release=6
     )
     assert retried == len(names)
@@ -403,7 +404,7 @@ def export_and_remove_jobs(conn: RedisConnection, file: Path) -> list[bytes]:
             find.find_jobs(conn, queue, JobSearch(["failed"]), lambda _total: None)
         )
         list(
-            find.change_selected_jobs(
+            change_selected_jobs(
                 conn, queue, action="remove", selected=selected, export=export, release=6
             )
         )
@@ -445,7 +446,7 @@ def test_saved_but_unremoved_job_is_never_restored(conn, tmp_path):
     conn.call("ZREM", queue.key("failed"), "2")
     with UndoFile(tmp_path / "jobs") as export:
         assert [
-            *find.change_selected_jobs(
+            *change_selected_jobs(
                 conn, queue, action="remove", selected=selected, export=export, release=6
             )
         ] == [2]
@@ -486,13 +487,13 @@ def test_interrupted_restore_adds_a_waiting_job_once(conn, tmp_path):
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        restore.restore(conn, file, restore.read_summary(file), stop, batch=2)
+        restore.restore(conn, file, read_summary(file), stop, batch=2)
     conn.call("DEL", queue.key("wait"), *(queue.key(str(job)) for job in range(1, 4)))
-    once = restore.restore(conn, file, restore.read_summary(file), lambda _back: None)
+    once = restore.restore(conn, file, read_summary(file), lambda _back: None)
     assert once.back == 1
     assert once.before == 2
     repeated_result = restore.restore(
-        conn, file, restore.read_summary(file), lambda _back: None, again=True
+        conn, file, read_summary(file), lambda _back: None, again=True
     )
     assert repeated_result.back == 2
     assert repeated_result.in_use == 1

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from sturdis.access.bullmq import flows, schedulers
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.local.clock import now_ms
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.run import doctor
@@ -13,8 +14,9 @@ from sturdis.model.address import Address
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import ErrorReply
-from sturdis.queues import export_run, restore
+from sturdis.queues import export_run
 from sturdis.queues.check import run as check
+from sturdis.queues.check.database import CheckBudget
 from sturdis.queues.repair.plan import RepairChoices
 from tests.support import empty_server
 from tests.support.healthy import collect_false_alarms
@@ -250,8 +252,8 @@ def test_undo_skips_corrupt_repair_record(conn, tmp_path, damage):
     fix(conn, path := tmp_path / "file")
     line = path.read_text()
     path.write_text(line + json.dumps(json.loads(line) | damage) + "\n")
-    assert restore.read_summary(path).damaged == [2]
-    assert restore.read_summary(path).fixes == 1
+    assert read_summary(path).damaged == [2]
+    assert read_summary(path).fixes == 1
 
 
 def test_job_that_moves_after_the_check_is_not_modified(conn, tmp_path):
@@ -296,7 +298,7 @@ def test_repairs_long_lists_on_full_server(conn, tmp_path):
     order = [b"first", *(b"%d" % n for n in ids if n % 100 and n != 3_333), b"3333"]
     assert [*reversed(conn.call("LRANGE", "bull:q:wait", 0, -1))] == order
     assert count_problems(conn) == {}
-    sample = check.check(conn, check.CheckBudget(seconds=0, settle_seconds=0))
+    sample = check.check(conn, CheckBudget(seconds=0, settle_seconds=0))
     assert sample.problems == ()
     assert sample.is_complete is False
     assert len(sample.gaps) >= 2

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from sturdis.access.bullmq.reader import RawJob
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
-from sturdis.queues import restore
 from sturdis.queues.undo_file import UndoFile
 from tests.support.queue_exports import (
     FIELDS,
@@ -143,7 +143,7 @@ def test_reports_bad_lines_before_writing(conn, tmp_path):
         "missing `major`": json.dumps(good | {"format": 2}),
     }
     (tmp_path / "jobs").write_text("\r\n".join([json.dumps(good), "", *bad.values(), ""]))
-    causes = restore.read_summary(tmp_path / "jobs").causes
+    causes = read_summary(tmp_path / "jobs").causes
     assert [*causes] == [*range(3, 3 + len(bad))]
     for expected, cause in zip(bad, causes.values(), strict=True):
         assert expected in cause

@@ -1,11 +1,16 @@
 """Tests for the contents and row order of the queue table."""
 
+from collections.abc import Mapping, Sequence
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from sturdis.model.bullmq.failures import build_failed_job, group_failures
 from sturdis.model.bullmq.queues import Queue, QueueStats
-from sturdis.queues import detail, table
+from sturdis.model.replies import Reply, as_int, as_text
+from sturdis.queues import table
+from sturdis.queues.detail import Failure
 from sturdis.queues.table import QueueStatsSnapshot
 
 pytestmark = pytest.mark.pure
@@ -88,8 +93,16 @@ def test_groups_failures_that_differ_only_in_numbers():
         "8": (b"connect 10.0.0.12:80\nless", b"800000"),
         "7": (None, None),
     }
-    grouped_failure, single_failure = detail.group_failed_jobs(jobs, 1_000_000)
+    grouped_failure, single_failure = group_failed_jobs(jobs, 1_000_000)
     assert grouped_failure.jobs == 2
     assert grouped_failure.newest == "9"
     assert grouped_failure.seconds == 100.0
     assert single_failure.jobs == 1
+
+
+def group_failed_jobs(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure, ...]:
+    """Group failed jobs by error. `jobs` maps each id to its error and finish time in ms."""
+    return group_failures(
+        build_failed_job(job, (now_ms - as_int(failed_ms)) / 1000, as_text(error or b""))
+        for job, (error, failed_ms) in jobs.items()
+    )

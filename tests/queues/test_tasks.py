@@ -14,10 +14,10 @@ from bullmq import Queue, Worker
 from redis.exceptions import OutOfMemoryError
 
 from sturdis.access.bullmq.reader import MAX_READ_BYTES, read_fields
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import parse_queue_name
-from sturdis.queues import restore
 from tests.support import preloaded
 from tests.support.running import SERVERS, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
@@ -138,7 +138,7 @@ def test_concurrent_cleans_remove_all_and_save_each_job_once(server, tmp_path):
     assert [result.returncode for result in results] == [0, 0], results
     assert server.call("ZCARD", "bull:mails:completed") == 0
     files = [tmp_path / name for name in "ab" if (tmp_path / name).exists()]
-    assert sum(restore.read_summary(file).jobs.total() for file in files) == 3000
+    assert sum(read_summary(file).jobs.total() for file in files) == 3000
 
 
 @pytest.mark.slow

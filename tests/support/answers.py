@@ -3,11 +3,13 @@
 import random
 import re
 import textwrap
+from collections.abc import Iterable
 from functools import cache, lru_cache
 
 from msgspec.structs import replace
 
-from sturdis.cli.doctor import diagnoses, folding
+from sturdis.cli.doctor import folding
+from sturdis.cli.doctor.report import format_report
 from sturdis.cli.shared.terminal import strip_styles
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
@@ -16,7 +18,7 @@ from sturdis.health.doctor import archive, problems
 from sturdis.health.doctor.catalog import is_verified_setting
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.logs import findings, kinds, merging
-from sturdis.health.doctor.logs.scan import scan_log
+from sturdis.health.doctor.logs.scan import LogScan, scan_logs
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
 from sturdis.model.steps import iter_step_lines, select_first_step
@@ -35,7 +37,7 @@ TERMINAL_COLUMNS = 80
 
 
 def render_output(result: Diagnoses, *, verbose: bool = False) -> str:
-    return strip_styles(diagnoses.format_report(result, verbose=verbose))
+    return strip_styles(format_report(result, verbose=verbose))
 
 
 def require_properties(result: Diagnoses) -> None:
@@ -196,3 +198,8 @@ def with_flush_in_backup(result: Diagnoses, kind: str = "flush") -> Diagnoses:
         summary=(), proof=None, faults=(), losses=[loss], notes=(), advice=advice, values={}
     )
     return archive.add_status_findings(result, status)
+
+
+def scan_log(chunks: Iterable[bytes], target: tuple[str, int] | None = None) -> LogScan:
+    """Scan a single log for errors. See `scan_logs`."""
+    return scan_logs([("the log", chunks)], target)

@@ -9,9 +9,10 @@ from contextlib import contextmanager
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.archive import downtime, run, segments
+from sturdis.data.archive import downtime, segments
 from sturdis.data.archive.exports import export_creation, inventory, storage
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.prune import remove_expired
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.model.bullmq.events import event_sort_key
@@ -135,7 +136,7 @@ class StreamEnv(BackupEnv):
         self.server.call("DEBUG", "CHANGE-REPL-ID")
         with self.backed_up():
             pass
-        run.remove_expired(self.store, clock.now_ms() + HOUR_MS, print)
+        remove_expired(self.store, clock.now_ms() + HOUR_MS, print)
         return len(segments.load_chains(self.store)) - 1
 
 

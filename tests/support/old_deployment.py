@@ -9,8 +9,8 @@ from sturdis.deploy.apply.comparison.inventory import Admission, Inventory
 from sturdis.deploy.apply.comparison.server_config import ServerConfig
 from sturdis.deploy.apply.facts import PodServerInfo
 from sturdis.model.manifests import SERVICE, STATEFUL_SET, Ref
-from sturdis.model.spec import file
 from tests.support.cluster_objects import make_claim, make_empty_facts
+from tests.support.spec_text import parse
 
 PASSWORD = "hunter2"
 DEFAULTS = {"appendfsync": "everysec", "hz": "10", "next-years-setting": "no"}
@@ -21,7 +21,7 @@ def make_object(kind, name, **spec):
 
 
 def read_spec(*lines):
-    return file.parse("\n".join(("name: redis", *lines)), source="sturdis.yaml")
+    return parse("\n".join(("name: redis", *lines)), source="sturdis.yaml")
 
 
 class OldDeployment:

@@ -2,15 +2,19 @@
 
 import ast
 import re
+from collections.abc import Iterator
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model.bullmq.keys import is_marker
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import decode_strings
-from sturdis.queues import find, restore
-from sturdis.queues.find import JobSearch
+from sturdis.queues import changes, find, restore
+from sturdis.queues.changes import Action
+from sturdis.queues.find import JobSearch, JobSelection
 from sturdis.queues.undo_file import UndoFile
 
 VOLATILE_FIELDS = (
@@ -63,7 +67,7 @@ def _normalize(value: Any, queue: Queue) -> Any:
 
 
 def put_back(conn: RedisConnection, file: Path) -> int:
-    return restore.restore(conn, file, restore.read_summary(file), lambda _back: None).back
+    return restore.restore(conn, file, read_summary(file), lambda _back: None).back
 
 
 def change(
@@ -73,7 +77,7 @@ def change(
         find.find_jobs(conn, QUEUE, JobSearch([searched]), lambda _total: None)
     )
     list(
-        find.change_selected_jobs(
+        change_selected_jobs(
             conn=conn,
             queue=QUEUE,
             action=action,
@@ -82,3 +86,39 @@ def change(
             release=release,
         )
     )
+
+
+def change_selected_jobs(
+    conn: RedisConnection,
+    queue: Queue,
+    action: Action,
+    selected: JobSelection,
+    export: UndoFile,
+    *,
+    release: int,
+) -> Iterator[int]:
+    """Change jobs in small batches, yielding the running total after each batch.
+
+    Jobs that have changed state since the search are skipped.
+
+    Args:
+        conn: The Redis connection.
+        queue: The queue containing the jobs.
+        action: The action to perform.
+        selected: The jobs to change.
+        export: The undo file to save the jobs to first.
+        release: The queue's BullMQ major version, or 0 if unknown.
+
+    Raises:
+        OutputError: Some jobs could not be saved and were left unchanged.
+        TargetError: The server rejected a batch or the connection was lost.
+    """
+    steps = changes.JobChanger(
+        conn=conn,
+        action=action,
+        queue=queue,
+        export=export,
+        release=release,
+        fingerprints=selected.fingerprints,
+    ).steps(selected.places)
+    yield from accumulate(len(step.changed) for step in steps)

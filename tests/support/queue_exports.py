@@ -1,6 +1,7 @@
 """Adds, exports and restores jobs on a real server."""
 
 from sturdis.access.bullmq.reader import RawJob
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import restore
@@ -65,7 +66,7 @@ def add(conn, *ids, queue="mails", timestamp=1, listed=True, **fields):
 
 
 def restore_file(conn, file, **options):
-    return restore.restore(conn, file, restore.read_summary(file), lambda _back: None, **options)
+    return restore.restore(conn, file, read_summary(file), lambda _back: None, **options)
 
 
 class HookedConnection(RedisConnection):

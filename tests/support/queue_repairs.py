@@ -3,9 +3,11 @@
 import json
 import subprocess
 
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.local.clock import now_ms
 from sturdis.queues import restore
 from sturdis.queues.check import run as check
+from sturdis.queues.check.database import CheckBudget
 from sturdis.queues.repair import plan as repair_plan
 from sturdis.queues.repair.plan import RepairChoices
 from sturdis.queues.repair.run import repair
@@ -15,7 +17,7 @@ from tests.support import SUPPORT
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 
-QUICK = check.CheckBudget(settle_seconds=0)
+QUICK = CheckBudget(settle_seconds=0)
 """No settling time is needed, because the queues are idle in most of these tests."""
 
 EVERYTHING = RepairChoices("requeue", "release", "restart", "move")
@@ -49,7 +51,7 @@ def fix(conn, path, choices=EVERYTHING, meanwhile=lambda: None, names=()):
 
 
 def undo(conn, path):
-    return restore.restore(conn, path, restore.read_summary(path), lambda _jobs: None)
+    return restore.restore(conn, path, read_summary(path), lambda _jobs: None)
 
 
 def add(conn, job, state="wait", base="bull:q", **fields):

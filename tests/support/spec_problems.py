@@ -3,13 +3,13 @@
 import pytest
 
 from sturdis.errors import SpecError
-from sturdis.model.spec import file
+from tests.support.spec_text import parse
 
 
 def get_validation_errors(text: str) -> str:
     """Return the validation errors for `text`, one per line."""
     with pytest.raises(SpecError) as exc_info:
-        file.parse(text, source="x.yaml")
+        parse(text, source="x.yaml")
     assert exc_info.value.code == "spec.invalid"
     assert exc_info.value.exit_status == 2
     return exc_info.value.why

@@ -25,8 +25,8 @@ class WebhookServer(ThreadingHTTPServer):
         self.headers: list[Mapping[str, str]] = []
         self.answer = b""
         self.beats = 0
-        self.queue_label = f"{LOOPBACK}:{self.server_port}"
-        self.url = f"http://{self.queue_label}/s3cret"
+        self.endpoint = f"{LOOPBACK}:{self.server_port}"
+        self.url = f"http://{self.endpoint}/s3cret"
 
     @property
     def notices(self) -> list[dict]:

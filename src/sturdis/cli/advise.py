@@ -8,9 +8,9 @@ from sturdis.cli.queues.coverage import exit_code_for_read, format_gaps
 from sturdis.cli.queues.options import ServerOptions, add_server_options
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.text.units import pluralize
 

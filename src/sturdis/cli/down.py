@@ -17,7 +17,7 @@ def command(output: Output, target: str | None) -> None:
     Waits until the server has saved its data and exited. If several local servers are running,
     pass TARGET: the address of the server to stop, or of one of its sentinels.
     """
-    from sturdis.cli.shared.progress import spinner
+    from sturdis.cli.shared.live import spinner
     from sturdis.deploy.up import background
 
     with spinner("Stopping Redis"):

@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 from msgspec import structs
 
-from sturdis.cli.shared import completion, progress, screen
+from sturdis.cli.shared import completion, live, progress, screen
 from sturdis.cli.shared.help import SturdisGroup
 from sturdis.cli.shared.options import (
     ClusterOptions,
@@ -311,7 +311,7 @@ def _make_progress_callback(output: Output) -> "Callable[[DrillProgressEvent], N
                 where = f", round {number} of {current_drill.rounds}" if number else ""
                 progress.show(f"Running {current_drill.drill}{where}: {phase.value}")
             case DrillFinished(run=finished_run, folder=folder):
-                progress.clear()
+                live.clear()
                 output.text(format_run(finished_run))
                 if finished_run.verdict is not Verdict.PASS:
                     hint = f"The run's files are in {folder}. To see its report:"

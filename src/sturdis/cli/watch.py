@@ -34,8 +34,10 @@ from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
     from sturdis.health.watch.notify.dispatch import DeploymentLabels
-    from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+    from sturdis.health.watch.run import Watcher
     from sturdis.health.watch.service import WatchService
+    from sturdis.health.watch.settings import WatchSettings
+    from sturdis.health.watch.view import WatchView
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
@@ -160,7 +162,8 @@ def command(
     starts, and again when it is resolved. Activity that is only unusual goes into a daily digest,
     which you can turn off with --ignore watch.digest.
     """
-    from sturdis.health.watch.run import Watcher, WatchSettings
+    from sturdis.health.watch.run import Watcher
+    from sturdis.health.watch.settings import WatchSettings
 
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
     spec = server_options.spec

@@ -22,8 +22,8 @@ from sturdis.drill.events import (
     JobScan,
     PhaseEvent,
 )
-from sturdis.drill.ledger import DuplicateCause, JobLedger, JobOutcome, LostJob
-from sturdis.drill.verdict import DrillOutcome, DrillTiming
+from sturdis.drill.ledger import DuplicateCause, JobLedger, JobOutcome
+from sturdis.drill.verdict import DrillTiming
 from sturdis.model import address, formats
 from sturdis.model.commands import DEFAULT_COMMANDS, options_to_args
 from sturdis.model.report import Verdict
@@ -301,25 +301,6 @@ def describe_inconsistencies(
 LABEL_WIDTH = 14
 """Width of the label column, in characters."""
 
-MAX_LOSSES_SHOWN = 10
-"""Maximum number of lost jobs to display. The log contains all of them."""
-
-
-def format_outcome(outcome: DrillOutcome) -> list[str]:
-    """Format a drill's job counts, first lost jobs and verdict reasons as lines of text."""
-    account = outcome.account
-    lost = ledger.find_lost_jobs(outcome.account) if outcome.account else ()
-    return [
-        *(format_ledger(account, outcome.timing) if account else []),
-        *(_format_line("Lost", _format_loss(loss)) for loss in lost[:MAX_LOSSES_SHOWN]),
-        *(
-            [_format_line("Lost", f"and {len(lost) - MAX_LOSSES_SHOWN} more")]
-            if lost[MAX_LOSSES_SHOWN:]
-            else []
-        ),
-        *(_format_line(verdict.value, reason) for verdict, reason in outcome.found),
-    ]
-
 
 def format_ledger(account: JobLedger, timing: DrillTiming) -> list[str]:
     """Format the output of `summarize_ledger` as plain text lines."""
@@ -419,11 +400,6 @@ def _format_timing(timing: DrillTiming) -> str:
         f"lock duration {timing.lock_duration}ms, stalled interval {timing.stalled_interval}ms"
         f"{' (shortened)' if timing.is_shortened else ''}, loss window {timing.loss_window_ms}ms"
     )
-
-
-def _format_loss(loss: LostJob) -> str:
-    when = f"{loss.age}ms before kill {loss.kill.round}" if loss.kill else "after the last kill"
-    return f"{loss.entry.uuid} acknowledged {format_timestamp(loss.entry.acknowledged_at)}, {when}"
 
 
 def report_to_dict(report: DrillReport) -> Mapping[str, object]:

@@ -2,9 +2,8 @@
 
 import random
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -76,7 +75,7 @@ def list_drills(choices: DrillOptions) -> tuple[DrillAvailability, ...]:
     Raises:
         SturdisError: The target does not exist, or is not marked for drills.
     """
-    with _open_target(choices) as target:
+    with open_target(choices) as target:
         return tuple(
             DrillAvailability(scenario, tuple(target.lacking(scenario)))
             for scenario in scenario_files.load_builtin_scenarios()
@@ -120,7 +119,7 @@ def run_drills(
     modules = _find_modules_dir(choices)
     process.build_load_commands(modules)  # Fail before making any changes.
     seed = random.SystemRandom().randrange(MAX_SEED) if seed is None else seed
-    with store.hold_drill_lock(), _open_target(choices) as target:
+    with store.hold_drill_lock(), open_target(choices) as target:
         store.require_no_abandoned_runs()
         if server := _describe_target(target, choices):
             announce(server)
@@ -128,7 +127,7 @@ def run_drills(
         for name in drills or _list_supported_drills(target):
             scenario = scenario_files.load_scenario(name)
             folder = store.create_run_dir(scenario.name, seed)
-            run = _create_run(scenario, seed, rounds, folder=folder, modules=modules)
+            run = create_run(scenario, seed, rounds, folder=folder, modules=modules)
             runs.append(_run_and_save(target, run, name, choices=choices, notify=notify))
             if runs[-1].verdict is Verdict.PASS and not keep:
                 store.remove_server_data(folder)
@@ -206,7 +205,7 @@ def _find_modules_dir(choices: DrillOptions) -> Path | None:
     )
 
 
-def _create_run(
+def create_run(
     scenario: Scenario, seed: int, rounds: int | None, folder: Path, modules: Path | None
 ) -> "DrillRun":
     from sturdis.drill.stage import DrillRun
@@ -332,49 +331,8 @@ def _format_reason(error: SturdisError) -> str:
     return f"{error.what}: {error.why}"
 
 
-def run_drill(
-    scenario: Scenario | str,
-    choices: DrillOptions | None = None,
-    *,
-    seed: int,
-    rounds: int | None = None,
-    folder: Path | None = None,
-) -> DrillOutcome:
-    """Run a drill and return its outcome without saving it.
-
-    Args:
-        scenario: The drill, its name, or the path of its file.
-        choices: See `run_drills`. Without `modules`, only Python generates load.
-        seed: See `run_drills`.
-        rounds: See `run_drills`.
-        folder: A new or empty directory for the logs and data, or None to discard them.
-
-    Raises:
-        SturdisError: Same as `run_drills`.
-    """
-    resolved_scenario = (
-        scenario_files.load_scenario(scenario) if isinstance(scenario, str) else scenario
-    )
-    choices = choices or DrillOptions()
-    modules = Path(choices.modules) if choices.modules else None
-    with (
-        _open_target(choices) as target,
-        nullcontext(folder) if folder else tempfile.TemporaryDirectory() as run_dir,
-    ):
-        return run_on_target(
-            target,
-            _create_run(
-                scenario=resolved_scenario,
-                seed=seed,
-                rounds=rounds,
-                folder=Path(run_dir),
-                modules=modules,
-            ),
-        )[0]
-
-
 @contextmanager
-def _open_target(choices: DrillOptions) -> "Iterator[DrillTarget]":
+def open_target(choices: DrillOptions) -> "Iterator[DrillTarget]":
     """Yield the target selected by `choices`, after checking that it allows drills."""
     if choices.in_cluster:
         from sturdis.drill.cluster import target as cluster_target

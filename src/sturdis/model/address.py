@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from sturdis.errors import UsageError
-from sturdis.text.redaction import redact_passwords as redact_passwords  # noqa: PLC0414  public here
 
 DEFAULT_PORT = 6379
 MAX_PORT = 65_535

@@ -80,11 +80,6 @@ class RedisProvider:
         )
 
     @property
-    def persistence_advice(self) -> str:
-        """`persistence_step` as text."""
-        return render_steps(self.persistence_step)
-
-    @property
     def upgrade_advice(self) -> str:
         """`upgrade_step` as text."""
         return render_steps(self.upgrade_step)

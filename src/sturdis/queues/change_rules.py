@@ -236,7 +236,7 @@ def execute(
 
     Raises:
         SturdisError: Propagated from `require_known_version` or
-            `find.change_selected_jobs`.
+            `change_selected_jobs`.
     """
     require_known_version(conn, wanted)
     total = 0

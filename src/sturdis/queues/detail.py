@@ -10,7 +10,7 @@ from sturdis.access.bullmq.queues import WorkerConnection
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
-from sturdis.model.bullmq.failures import FailureGroup, build_failed_job, group_failures
+from sturdis.model.bullmq.failures import FailureGroup, group_failures
 from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
@@ -111,14 +111,6 @@ def _read_finished_jobs(
         for (job, score), values in zip(scores.items(), replies, strict=True)
         if isinstance(values, tuple)
     }
-
-
-def group_failed_jobs(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure, ...]:
-    """Group failed jobs by error. `jobs` maps each id to its error and finish time in ms."""
-    return group_failures(
-        build_failed_job(job, (now_ms - as_int(failed_ms)) / 1000, as_text(error or b""))
-        for job, (error, failed_ms) in jobs.items()
-    )
 
 
 def find_slowest_jobs(jobs: Mapping[str, Sequence[Reply]]) -> tuple[SlowJob, ...]:

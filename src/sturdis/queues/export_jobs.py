@@ -20,8 +20,6 @@ from sturdis.access.bullmq.export_format import (
     ORPHANED,
     JobLine,
     find_unreadable_fields,
-    to_bytes,
-    to_text,
 )
 from sturdis.access.bullmq.lists import PAGE_SIZE, ListScanner, strip_markers
 from sturdis.access.bullmq.queues import snapshot_queues
@@ -42,9 +40,14 @@ from sturdis.access.redis.client import (
 )
 from sturdis.model.bullmq import identity, invariants, layout
 from sturdis.model.bullmq.events import STARTED_STATES
-from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES, common_prefix
-from sturdis.model.bullmq.layout import KeyRole
+from sturdis.model.bullmq.keys import (
+    BULLMQ_ONLY_SUFFIXES,
+    RESERVED_SUFFIXES,
+    KeyRole,
+    common_prefix,
+)
 from sturdis.model.bullmq.queues import Queue, iter_candidate_queues
+from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Command, as_byte_strings, as_int
 from sturdis.queues.export_index import ExportJobIndex, ListPosition, RankedIds
 

@@ -8,13 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import discovery
 from sturdis.access.bullmq.export_file import ExportFile
-from sturdis.access.bullmq.export_format import (
-    ExportSource,
-    KeyLine,
-    QueueLine,
-    SchedulerLine,
-    to_text,
-)
+from sturdis.access.bullmq.export_format import ExportSource, KeyLine, QueueLine, SchedulerLine
 from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.bullmq.reader import read_keys, scan_members, to_fields, ttl_to_expiry_ms
 from sturdis.access.bullmq.schedulers import read_due_times
@@ -31,8 +25,9 @@ from sturdis.access.redis.client import (
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.coverage import SearchCoverage
-from sturdis.model.bullmq.layout import KeyRole
+from sturdis.model.bullmq.keys import QUEUE_KEYS, KeyRole
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.bullmq.text import to_text
 from sturdis.model.replies import Reply
 from sturdis.queues import export_index
 from sturdis.queues.export_jobs import JobExporter, QueueExportStats
@@ -42,9 +37,7 @@ MAX_SCHEDULER_READS = 50
 """How many times to read a scheduler that has no next job. Older versions add that job in a second
 command."""
 
-_METRICS_KEYS = {
-    key: kind for key, kind in layout.QUEUE_KEYS.items() if kind.role is KeyRole.METRICS
-}
+_METRICS_KEYS = {key: kind for key, kind in QUEUE_KEYS.items() if kind.role is KeyRole.METRICS}
 
 _SETTINGS_READS = (("HGETALL", "meta"), ("GET", "meta-paused"), ("GET", "id"))
 

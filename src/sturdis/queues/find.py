@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, chain, groupby, islice
+from itertools import chain, groupby, islice
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -22,7 +22,6 @@ from sturdis.queues import changes, data_filter, lookup
 from sturdis.queues.changes import Action, JobFingerprints
 from sturdis.queues.data_filter import DataFilter, FilterEvaluationError
 from sturdis.queues.reason_filter import matches_reason
-from sturdis.queues.undo_file import UndoFile
 from sturdis.queues.where import Condition
 
 SEARCH_BATCH_SIZE = 200
@@ -368,39 +367,3 @@ def filter_changeable(
                     conn, action, queue, state=state, ids=ids, is_release_unknown=is_release_unknown
                 ).reasons
             yield from (match for match in batch if match.job.id not in stayed)
-
-
-def change_selected_jobs(
-    conn: RedisConnection,
-    queue: Queue,
-    action: Action,
-    selected: JobSelection,
-    export: UndoFile,
-    *,
-    release: int,
-) -> Iterator[int]:
-    """Change jobs in small batches, yielding the running total after each batch.
-
-    Jobs that have changed state since the search are skipped.
-
-    Args:
-        conn: The Redis connection.
-        queue: The queue containing the jobs.
-        action: The action to perform.
-        selected: The jobs to change.
-        export: The undo file to save the jobs to first.
-        release: The queue's BullMQ major version, or 0 if unknown.
-
-    Raises:
-        OutputError: Some jobs could not be saved and were left unchanged.
-        TargetError: The server rejected a batch or the connection was lost.
-    """
-    steps = changes.JobChanger(
-        conn=conn,
-        action=action,
-        queue=queue,
-        export=export,
-        release=release,
-        fingerprints=selected.fingerprints,
-    ).steps(selected.places)
-    yield from accumulate(len(step.changed) for step in steps)

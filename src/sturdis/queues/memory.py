@@ -2,30 +2,25 @@
 
 import math
 import random
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from msgspec import Struct
 
-from sturdis.access.bullmq import queues
-from sturdis.access.bullmq.queues import FoundQueues
-from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline, info
 from sturdis.access.redis.fallbacks import key_sizes
 from sturdis.access.redis.masters import Masters
 from sturdis.model import providers
 from sturdis.model.bullmq import keys
-from sturdis.model.bullmq.keys import STATES, JobStateInfo
-from sturdis.model.bullmq.queues import MemoryShare, Queue, QueueSnapshot
+from sturdis.model.bullmq.keys import JobStateInfo
+from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import (
     as_int,
-    as_text,
     decode_strings,
     get_effective_memory_usage,
     get_int_field,
 )
-from sturdis.text.units import human_bytes, make_printable
+from sturdis.text.units import human_bytes
 
 TARGET_USAGE_PERCENT = 70
 """Cleanup target as a percentage of maxmemory. The `memory.used` check warns above 80%."""
@@ -85,41 +80,9 @@ The default of 5 samples either misses or overweights `data`, the largest field.
 AUXILIARY_KEY_SUFFIXES = tuple(part for part in keys.JOB_KEY_SUFFIXES if part not in {"", ":lock"})
 """Suffixes of a job's keys other than its hash and its lock."""
 
-MAX_STATES_MEASURED = 30
-"""Maximum number of (queue, state) pairs to measure per database, starting with the most jobs."""
 
 Z_SCORE_95 = 1.96
 """Half the width of a 95% confidence interval, in standard errors."""
-
-
-def measure(
-    conn: RedisConnection,
-    databases: Sequence[FoundQueues],
-    *,
-    limit: int = MAX_STATES_MEASURED,
-    by_prefix: bool = False,
-) -> tuple[MemoryShare, ...]:
-    """Measure memory usage for jobs (by queue and state), events and non-queue keys.
-
-    Args:
-        conn: The Redis connection.
-        databases: The queues found in each database.
-        limit: Maximum number of (queue, state) pairs to measure per database.
-        by_prefix: Whether to group non-queue keys by prefix.
-    """
-    shares: list[MemoryShare] = []
-    for database in databases:
-        with keyspace.using_database(conn, database.db):
-            counts = [
-                (snapshot.queue, state, snapshot.counts.get(state.name, 0))
-                for snapshot in database.queues
-                for state in STATES
-            ]
-            largest = sorted(counts, key=lambda entry: -entry[2])[:limit]
-            shares += [estimate_job_memory(conn, *entry) for entry in largest if entry[2]]
-            shares += _measure_events(conn, database.queues)
-            shares += _estimate_non_queue_memory(conn, database, by_prefix=by_prefix)
-    return tuple(shares)
 
 
 def estimate_job_memory(
@@ -164,48 +127,6 @@ def _sample_ids(
     # Redis 6.0 has no ZRANDMEMBER.
     members = execute_pipeline(conn, [("ZRANGE", key, index, index) for index in indexes])
     return [job for member in members for job in decode_strings(member)]
-
-
-def _measure_events(
-    conn: RedisConnection, snapshots: Sequence[QueueSnapshot]
-) -> Iterator[MemoryShare]:
-    for snapshot in queues.measure_events(conn, snapshots):
-        if snapshot.events:
-            what = f"events in {snapshot.queue}"
-            yield MemoryShare(
-                what=what,
-                queue=snapshot.queue,
-                kind="events",
-                count=snapshot.events,
-                size=snapshot.events_bytes,
-            )
-
-
-def _estimate_non_queue_memory(
-    conn: RedisConnection, database: FoundQueues, *, by_prefix: bool
-) -> Iterator[MemoryShare]:
-    """Estimate the memory used by keys outside any known queue."""
-    names = database.get_non_queue_keys()
-    if not names:
-        return
-    sample = random.sample(names, min(SAMPLE_SIZE, len(names)))
-    sizes = queues.measure_keys(conn, sample)
-    total = max(round(database.total * len(names) / len(database.sample)), len(names))
-    if not by_prefix:
-        yield MemoryShare(
-            "keys outside queues", None, "keys", total, *_estimate_total(sizes, total)
-        )
-        return
-    prefixes = [name.partition(b":")[0] if b":" in name else b"" for name in sample]
-    for prefix, times in Counter(prefixes).items():
-        prefix_sizes = [
-            size if other == prefix else 0 for other, size in zip(prefixes, sizes, strict=True)
-        ]
-        what = f"{make_printable(as_text(prefix))}:*" if prefix else "without a colon"
-        share = round(total * times / len(sample))
-        yield MemoryShare(
-            f"other keys {what}", None, "keys", share, *_estimate_total(prefix_sizes, total)
-        )
 
 
 def _estimate_total(sizes: Sequence[int], total: int) -> tuple[int, int]:

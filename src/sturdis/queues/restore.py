@@ -12,30 +12,19 @@ from sturdis.access.bullmq import restore_file
 from sturdis.access.bullmq.export_format import FixLine, encode
 from sturdis.access.bullmq.restore import run
 from sturdis.access.bullmq.restore.conflicts import Conflict
-from sturdis.access.bullmq.restore.destination import BATCH_SIZE, SavedJob
+from sturdis.access.bullmq.restore.destination import BATCH_SIZE
 from sturdis.access.bullmq.restore.run import JobRestoreResult
 from sturdis.access.bullmq.restore.targets import (
     JobRestoreOptions,
-    map_destinations,
     resolve_destinations,
 )
-from sturdis.access.bullmq.restore_file import ExportSummary, KeptJobs, get_line_queue, read_summary
+from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.model import formats
 from sturdis.queues import log
 from sturdis.queues.repair import undo as repair_undo
-
-__all__ = [
-    "ExportSummary",
-    "JobRestoreResult",
-    "KeptJobs",
-    "SavedJob",
-    "map_destinations",
-    "read_summary",
-    "restore",
-]
 
 
 def restore(

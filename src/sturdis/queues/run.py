@@ -9,7 +9,8 @@ from msgspec import Struct
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.search import Progress
 from sturdis.access.connect import failover
-from sturdis.access.connect.server import ConnectedServer, connect_resolved
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.connect.server import connect_resolved
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters

@@ -12,12 +12,12 @@ from sturdis.access.bullmq.export_format import (
     FULL_EXPORT_FORMAT,
     NON_REMOVING_REASONS,
     encode,
-    to_text,
 )
 from sturdis.access.bullmq.reader import RawJob
 from sturdis.access.local.files import sync_folder
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_text
 
 IGNORED_DIRECTORY = Path("sturdis-undo")
 """The default directory in a Git work tree. Its own `.gitignore` keeps job data out of commits."""

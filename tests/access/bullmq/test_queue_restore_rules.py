@@ -8,6 +8,7 @@ import pytest
 
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.reader import RawJob
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.queues import restore
@@ -314,9 +315,7 @@ def test_rejected_write_never_loses_or_duplicates_a_job(conn, tmp_path, action):
             refusing.action = action
             refusing.writes = writes
             try:
-                restore.restore(
-                    refusing, file, restore.read_summary(file), lambda _back: None, batch=batch
-                )
+                restore.restore(refusing, file, read_summary(file), lambda _back: None, batch=batch)
             except TargetError:
                 pass
             else:

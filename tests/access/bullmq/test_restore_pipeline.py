@@ -2,6 +2,7 @@
 
 import pytest
 
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
@@ -42,9 +43,7 @@ def restore_from_afar(conn, file, before_pipeline=lambda commands: commands, bat
         LatencyProxy(conn.address.port, delay_ms=13) as proxy,
         ObservedLink(Address(LOOPBACK, proxy.port)) as distant,
     ):
-        result = restore.restore(
-            distant, file, restore.read_summary(file), lambda _back: None, batch=batch
-        )
+        result = restore.restore(distant, file, read_summary(file), lambda _back: None, batch=batch)
     assert pipelines
     return result
 

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from sturdis.errors import UsageError
 from sturdis.model import address as addresses
 from sturdis.model.address import Address, Tls
+from sturdis.text.redaction import redact_passwords
 
 pytestmark = pytest.mark.pure
 
@@ -240,9 +241,9 @@ def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, passw
         output = f"{address} {address!r}"
     except UsageError as error:
         output = error.what + error.why + error.do
-    output += addresses.redact_passwords(message.format(typed), typed=[typed])  # as cli/main.py
+    output += redact_passwords(message.format(typed), typed=[typed])  # as cli/main.py
     if "/" in scheme:  # otherwise a slash in the password can pass for the end of a scheme
-        output += addresses.redact_passwords(message.format(typed))
+        output += redact_passwords(message.format(typed))
     assert "zq" not in output.lower()
     assert "xj" not in output.lower()
 
@@ -258,7 +259,7 @@ def test_no_message_shows_the_password_of_a_mistyped_address(scheme, form, passw
     ],
 )  # fmt: skip
 def test_password_in_the_wrong_place_is_masked(typed):
-    assert "s3cr3t" not in addresses.redact_passwords(f"cannot use {typed} here")
+    assert "s3cr3t" not in redact_passwords(f"cannot use {typed} here")
 
 
 @pytest.mark.parametrize(
@@ -273,18 +274,18 @@ def test_password_in_the_wrong_place_is_masked(typed):
     ],
 )
 def test_masking_does_not_change_text_without_password(text):
-    assert addresses.redact_passwords(text) == text
+    assert redact_passwords(text) == text
 
 
 def test_suggested_command_keeps_its_user():
     command = "sturdis migrate redis://app@h:6379 redis://app:pw@i:6379"
-    assert addresses.redact_passwords(command, keep_users=True) == command.replace("pw", "…")
+    assert redact_passwords(command, keep_users=True) == command.replace("pw", "…")
 
 
 @seed(1)
 @given(st.text(max_size=8), PASSWORDS, st.sampled_from(["@h", "@h:6379/0", "@/r.sock"]))
 def test_masks_password_in_argument_with_any_prefix(before, password, place):
     word = before + password + place
-    output = addresses.redact_passwords(f"argument ({word}), command {word!r}", typed=[word])
+    output = redact_passwords(f"argument ({word}), command {word!r}", typed=[word])
     assert "Zq" not in output
     assert "Xj" not in output

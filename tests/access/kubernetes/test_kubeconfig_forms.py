@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.access.kubernetes import kubeconfig, proxies, streams
+from sturdis.access.kubernetes import proxies, streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.errors import ClusterError
 from sturdis.model.manifests import POD, Ref
@@ -320,14 +320,6 @@ def test_paths_are_relative_to_the_file_that_defines_them(api, configure, tmp_pa
     os.environ["KUBECONFIG"] = f"{folder}/config::{tmp_path}/missing:{tmp_path}/config"
     get_pod()
     assert get_tokens(api) == ["Bearer wins"]
-
-
-def test_lightkube_configuration_never_drops_the_impersonation(configure):
-    configure({"token": "t"}, tls_server_name="")
-    assert kubeconfig.load_lightkube_config(None).user.token == "t"
-    configure({"token": "t", "as": "ann"}, tls_server_name="")
-    with pytest.raises(ClusterError):
-        kubeconfig.load_lightkube_config(None)
 
 
 @pytest.mark.parametrize(

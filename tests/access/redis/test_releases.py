@@ -9,7 +9,7 @@ from sturdis.access.local import binaries
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import limits
-from sturdis.data.restore import restore_testing, run, snapshot
+from sturdis.data.restore import restore_testing, snapshot
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
 from sturdis.drill.events import JobProcessed
@@ -18,6 +18,7 @@ from sturdis.errors import TargetError
 from sturdis.model import servers
 from tests import matrix
 from tests.support.archives import archiving, wait_until_stored
+from tests.support.backup_calls import restore_into
 from tests.support.loads import (
     account,
     count_events,
@@ -94,8 +95,8 @@ def create_backup(row, folder, *writes):
         return str(store), dump_data(live)
 
 
-def restore_into(store, target):
-    return run.restore_into(RestoreRequest(store, Latest()), url(target), lambda _plan: None)
+def restore_latest(store, target):
+    return restore_into(RestoreRequest(store, Latest()), url(target), lambda _plan: None)
 
 
 @pytest.mark.parametrize("row", matrix.params())
@@ -137,7 +138,7 @@ def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path
     program = row.server
     os.environ["PATH"] = ""  # only the embedded server is left
     with start_server(tmp_path / "target", server=program) as target:
-        restore_into(store, target)
+        restore_latest(store, target)
         assert dump_data(target) == before
         assert not has_functions or target.call("FCALL", "answer", 0) == 42
 
@@ -175,7 +176,7 @@ def test_rejects_incompatible_data_before_the_prompt(write, why, tmp_path):
     request = RestoreRequest(store, Latest(), REDIS_88.server)
     with start_server(tmp_path / "target", server=REDIS_62.server) as target:
         with pytest.raises(TargetError) as exc_info:
-            run.restore_into(request, url(target), lambda _plan: pytest.fail("it asked"))
+            restore_latest(request, url(target), lambda _plan: pytest.fail("it asked"))
         assert why in exc_info.value.why
         assert target.call("DBSIZE") == 0
 
@@ -187,7 +188,7 @@ def test_rejected_copy_by_value_leaves_the_target_empty(tmp_path):
     with start_server(tmp_path / "target", server=REDIS_72.server) as target:
         target.call("ACL", "SETUSER", "default", "-xgroup")
         with pytest.raises(TargetError) as exc_info:
-            restore_into(store, target)
+            restore_latest(store, target)
         assert "is removed again" in exc_info.value.why
         assert target.info("keyspace") == {}
 

@@ -4,7 +4,8 @@ from itertools import permutations
 
 import pytest
 
-from sturdis.access.redis.sentinels import ReplicaView, merge_replica_views
+from sturdis.access.redis.sentinels import merge_replica_views
+from sturdis.model.facts import ReplicaView
 
 pytestmark = pytest.mark.pure
 

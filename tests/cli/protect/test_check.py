@@ -10,7 +10,8 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import ports
 from sturdis.cli.protect.config import choose_retention
 from sturdis.cli.protect.main import command
-from sturdis.cli.protect.options import EnvironmentOption, ProtectOptions
+from sturdis.cli.protect.options import ProtectOptions
+from sturdis.cli.shared.options import EnvironmentOption
 from sturdis.data.archive.exports.export_creation import create_export
 from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.notices import InSync
@@ -79,7 +80,7 @@ def test_reports_every_broken_part_at_once(server, tmp_path):
             REDIS_URL=f"redis://nobody:s3cret@{LOOPBACK}:{server.port}",
             STURDIS_NOTIFY=closed,
             STURDIS_HEARTBEAT=closed,
-            STURDIS_LISTEN=other_service.place,
+            STURDIS_LISTEN=other_service.endpoint,
         )
     assert list_failures(rows) == {"Redis", "Backup", "Alerts", "Heartbeat", "Dashboard"}
     assert rows["Restore test"]["status"] == "unknown"

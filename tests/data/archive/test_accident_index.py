@@ -16,7 +16,7 @@ from sturdis.data.archive.layout import (
 from sturdis.data.archive.notices import DataLossDetected, InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import retention
-from sturdis.data.archive.stream.loss import deletion_index, deletions
+from sturdis.data.archive.stream.loss import deletion_index
 from sturdis.data.archive.stream.loss.deletions import BULK_DELETION_KINDS, DeletionDetector
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import parse_units
@@ -27,6 +27,7 @@ from sturdis.data.restore.plan import BeforeBulkDeletion
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import ErrorReply
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
+from tests.support.backup_calls import iter_events
 from tests.support.counting_store import CountingStore
 from tests.support.export_sites import ExportBackupEnv, application, build_finish_script, seed_jobs
 from tests.support.running import sturdis
@@ -89,7 +90,7 @@ def parse_deletions(store, *bases):
     (chain,) = segments.load_chains(store)
     stored_segments = segments.read_segments(store, chain, chain.segments)
     return get_deletion_positions(
-        deletions.iter_events(
+        iter_events(
             (unit for segment in stored_segments for unit in parse_units(segment)),
             DeletionDetector(bases),
         )

@@ -8,9 +8,11 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, log, run, segments
+from sturdis.data.archive import layout, log, segments
 from sturdis.data.archive.notices import DataLossDetected
+from sturdis.data.archive.prune import remove_expired
 from sturdis.data.archive.stream.loss import review
+from sturdis.data.archive.stream.loss.review_state import LossReview
 from tests.support.archives import wait_until_stored
 from tests.support.backup_sites import (
     HOUR_MS,
@@ -186,7 +188,7 @@ def test_obliterate_in_progress_is_reported_as_one_loss(backup_env):
             add_unfinished_jobs("mails") + "await queue('mails').pause();" + step, "bullmq-5"
         )
         wait_until_stored(backup_env.server)
-        stored = review.LossReview()
+        stored = LossReview()
         review.update(backup_env.store, stored, dict(backup_env.store.objects()))
         backup_env.app(step, "bullmq-5")
     review.update(backup_env.store, stored, dict(backup_env.store.objects()))
@@ -225,7 +227,7 @@ def test_keeps_the_snapshot_from_before_a_drain(backup_env):
         backup_env.app(add_unfinished_jobs("mails") + drain("mails"))
     (chain,) = segments.load_chains(backup_env.store)
     assert sturdis("archive", "snapshot", backup_env.address).returncode == 0
-    assert run.remove_expired(backup_env.store, clock.now_ms() + HOUR_MS, print).held_by
+    assert remove_expired(backup_env.store, clock.now_ms() + HOUR_MS, print).held_by
     assert segments.load_chains(backup_env.store)[0].snapshots[0] == chain.snapshots[0]
 
 

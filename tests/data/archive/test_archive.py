@@ -22,6 +22,7 @@ from sturdis.data.archive.notices import (
     SnapshotStarted,
 )
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.inventory import verify
 from sturdis.data.archive.stream.writer import succession
 from sturdis.data.archive.stream.writer.archiver import Archiver, run_in_background
 from sturdis.data.archive.stream.writer.session import MAX_PENDING_BYTES
@@ -40,6 +41,7 @@ from tests.support.archives import (
     restored,
     wait_until_stored,
 )
+from tests.support.backup_calls import list_chains
 from tests.support.moves import background_writes, migrate
 from tests.support.running import SERVERS, STURDIS, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
@@ -146,7 +148,7 @@ def test_server_restart_starts_new_chain_and_keeps_old_one(store, tmp_path):
                 write(second, 3)
                 wait_until_stored(second)
                 after = digest(second)
-    first, last = run.list_chains(str(store))
+    first, last = list_chains(str(store))
     assert not first.problems
     assert not last.problems
     with pytest.raises(ArchiveError, match="cannot restore this point") as exc_info:
@@ -174,7 +176,7 @@ def test_backup_process_resumes_at_its_last_offset(store, tmp_path):
         with archiving(server, store) as archiver:
             assert not archiver.next(InSync).anew
             wait_until_stored(server)
-        (chain,) = run.list_chains(str(store))
+        (chain,) = list_chains(str(store))
         assert not chain.problems
         with restored(store, "latest", tmp_path / "latest") as restored_server:
             assert digest(restored_server) == digest(server)
@@ -226,7 +228,7 @@ def test_unsaved_flush_is_not_ignored(store, tmp_path):
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store, known=True) as archiver:
             assert archiver.next(InSync).anew
-    first, second, _third = run.list_chains(str(store))
+    first, second, _third = list_chains(str(store))
     nearest = layout.format_time_ms(first.end_ms)
     assert f"during that gap, pass --to {nearest}" in exc_info.value.do
     assert restore(store, nearest, tmp_path / "first").keys == 1
@@ -261,7 +263,7 @@ def test_second_backup_process_never_stops_the_first(store, tmp_path):
             assert not first.next(InSync).anew
             wait_until_stored(server)
             assert first.error is None
-        (chain,) = run.list_chains(str(store))
+        (chain,) = list_chains(str(store))
         assert not chain.problems
         with restored(store, "latest", tmp_path / "latest") as restored_server:
             assert digest(restored_server) == digest(server)
@@ -283,12 +285,12 @@ def test_another_server_is_rejected_unless_it_has_replaced_the_first(store, tmp_
             assert_refused_as_second_writer(second, store, adopt=True)  # although the first is idle
             write(server, 1)
             wait_until_stored(server)
-        (chain,) = run.list_chains(str(store))
+        (chain,) = list_chains(str(store))
         status = ("archive", "status", str(store), "--target")
         assert "is from another server" in sturdis(*status, get_url(second)).stdout
         with archiving(second, store, claimed=True) as archiver:
             assert archiver.next(InSync).anew
-        assert chain.history != run.list_chains(str(store))[-1].history
+        assert chain.history != list_chains(str(store))[-1].history
     with restored(store, "latest", tmp_path / "latest") as restored_server:
         assert restored_server.call("GET", "a") == b"other"
 
@@ -362,7 +364,7 @@ def test_verify_detects_any_flipped_bit(store, tmp_path):
         chain.record_name(first),
         *map(chain.segment_name, chain.segments),
     ]
-    assert not any(report.damage for report in run.verify(str(store), lambda *_: None))
+    assert not any(report.damage for report in verify(str(store), lambda *_: None))
     for name in names:
         path = tmp_path / "archive" / name
         content = path.read_bytes()
@@ -370,7 +372,7 @@ def test_verify_detects_any_flipped_bit(store, tmp_path):
             flipped = bytearray(content)
             flipped[bit // 8] ^= 1 << bit % 8
             path.write_bytes(flipped)
-            (report,) = run.verify(str(store), lambda *_: None)
+            (report,) = verify(str(store), lambda *_: None)
             # a few bits of a frame say nothing, and what is read stays the same
             assert report.damage or decompress(bytes(flipped)) == decompress(content), (name, bit)
         path.write_bytes(content)
@@ -424,7 +426,7 @@ def test_small_segments_are_merged_and_then_removed(store, tmp_path):
     counts = [part.stored.count for name in names if (part := layout.parse(name))]
     assert counts[:2] == [4, 4]
     assert counts.count(1) < 4, "the small ones are gone"
-    (verified,) = run.verify(str(store), lambda *_: None)
+    (verified,) = verify(str(store), lambda *_: None)
     assert not verified.damage
     assert not verified.chain.problems
     with restored(store, "latest", tmp_path / "latest") as restored_server:
@@ -482,7 +484,7 @@ def test_backup_process_continues_after_its_replica_is_promoted(store, tmp_path)
                 write(replica, 7)
                 wait_until_stored(replica)
                 expected = digest(replica)
-    (chain,) = run.list_chains(str(store))
+    (chain,) = list_chains(str(store))
     assert not chain.problems
     with restored(store, "latest", tmp_path / "latest") as restored_server:
         assert digest(restored_server) == expected

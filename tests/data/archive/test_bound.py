@@ -5,11 +5,12 @@ import shlex
 
 import pytest
 
-from sturdis.data.archive import run
+from sturdis.data.archive.log import log
 from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.replies import ErrorReply
 from tests.support.archives import BOUNDED, MAX_LOSS, SETTINGS, archiving, wait_until_stored
+from tests.support.backup_calls import list_chains
 from tests.support.running import STURDIS, error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
@@ -55,9 +56,9 @@ def test_writes_are_rejected_until_the_store_recovers(tmp_path):
             archiver.next(BackupRecovered)
             wait_until(lambda: try_write(server, "last"), "writes are accepted again")
             wait_until_stored(server)
-    (chain,) = run.list_chains(str(store))
+    (chain,) = list_chains(str(store))
     assert not chain.problems
-    stored = {word for entry in run.log(str(store), bool) for word in entry.command.words}
+    stored = {word for entry in log(str(store), bool) for word in entry.command.words}
     for key in (b"first", b"late", b"last"):
         assert key in stored
 
@@ -81,4 +82,4 @@ def test_up_accepts_writes_once_backed_up(tmp_path):
     port_args = ("--port", "0", "--metrics-port", "0")
     result = sturdis("up", *path_args, *port_args, "--", "sh", "-c", write)
     assert result.stdout.splitlines()[-1] == "OK", result.stdout + result.stderr
-    assert any(run.log(store, lambda command: b"greeting" in command.words))
+    assert any(log(store, lambda command: b"greeting" in command.words))

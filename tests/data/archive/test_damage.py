@@ -4,12 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from sturdis.data.archive import layout, run, segments
+from sturdis.data.archive import layout, segments
 from sturdis.data.archive.notices import BackupInterrupted, InSync
+from sturdis.data.archive.prune import prune
+from sturdis.data.archive.status import status
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import unavailable_error
-from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream import damage, inventory
 from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.restore import snapshot
 from sturdis.data.restore.restore_testing import run_restore_test
@@ -46,11 +48,11 @@ def corrupt(backup_env, kind=layout.SEGMENT_SUFFIX, index=0):
 
 def get_problems(backup_env, *, with_server=True):
     target = TargetRequest(backup_env.url) if with_server else None
-    return "\n".join(run.status(str(backup_env.store), target).problems)
+    return "\n".join(status(str(backup_env.store), target).problems)
 
 
 def verify(backup_env):
-    return [*run.verify(str(backup_env.store), lambda *_: None)]
+    return [*inventory.verify(str(backup_env.store), lambda *_: None)]
 
 
 @pytest.mark.slow
@@ -92,7 +94,7 @@ def test_running_backup_process_replaces_the_chain_that_verify_found_damaged(
         assert get_problems(backup_env) == ""
     with restored(backup_env.store, "latest", tmp_path / "back") as restored_server:
         assert digest(restored_server) == digest(backup_env.server)
-    run.prune(str(backup_env.store), 1e-9, print)
+    prune(str(backup_env.store), 1e-9, print)
     # Without its record, the chain may be that of another server.
     assert any(backup_env.folder.glob(f"*/{layout.DAMAGE_FILENAME}")) == (
         kind == layout.RECORD_SUFFIX

@@ -15,7 +15,6 @@ from sturdis.data.archive import deployed
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.kinds import open_backup
-from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.health.doctor.archive import (
     add_backup_pod_findings,
@@ -27,7 +26,8 @@ from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.render import archive
 from sturdis.model.report import Severity
-from sturdis.model.spec import Archive, Spec
+from sturdis.model.spec import Spec
+from sturdis.model.spec.archive import Archive
 from sturdis.model.target import ClusterRequest
 from tests.support.api_server import serve_objects
 from tests.support.backup_sites import HOUR_MS, ExportsEnv, StreamEnv
@@ -108,15 +108,8 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
         assert "--context prod" in command
     assert "--all-queues" in advised_commands(finding.do)[0]
 
-    # The oldest images report no faults, and describe a loss in other words.
-    old = json.loads(output)
-    when = format_time_ms(old["losses"][0]["time_ms"])
-    lost = (
-        f"since a FLUSHALL, the server lacks 30 jobs of orders, which the archive holds at {when}"
-    )
-    old |= {"faults": None, "problems": ["no archiver", f"{lost}: sturdis restore"]}
-    faults = deployed.parse_status(json.dumps(old).encode(), advice).faults
-    assert [fault.message for fault in faults] == ["no archiver"]
+    outdated = json.dumps(json.loads(output) | {"faults": None}).encode()
+    assert "older version" in deployed.parse_status(outdated, advice).reason
 
     error_output = sturdis("archive", "status", "--json", str(backup_env.folder / "absent")).stdout
     for content in (error_output.encode(), b""):

@@ -16,14 +16,18 @@ from sturdis.data.archive.notices import (
     InSync,
     SegmentStored,
 )
+from sturdis.data.archive.prune import prune
+from sturdis.data.archive.status import status
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.loss import loss_detection
+from sturdis.data.archive.stream.key_count import is_large_drop
 from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES
+from sturdis.data.archive.stream.writer.max_loss import require_max_loss_settings
 from sturdis.data.restore.restore_testing import run_restore_test
 from sturdis.errors import ArchiveError, SturdisError, UsageError
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
 from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
+from tests.support.backup_calls import list_chains
 from tests.support.bad_links import FaultyProxy
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
@@ -49,7 +53,7 @@ def make_target(server):
 
 
 def get_problems(store, server):
-    return "\n".join(run.status(str(store), make_target(server)).problems)
+    return "\n".join(status(str(store), make_target(server)).problems)
 
 
 def write(server, *args):
@@ -177,19 +181,19 @@ def test_nearly_empty_restart_fails_until_accepted(server, store):
             )
     with archiving(server, store, known=True) as archiver:
         archiver.next(InSync)
-        first = run.list_chains(str(store))[0]
+        first = list_chains(str(store))[0]
         assert f"--to {first.positions[1]}" in get_problems(store, server)
         assert (
             "came back with 3"
             in run_restore_test(make_target(server), str(store), None).differences[0]
         )
-        assert run.prune(str(store), 1e-9, print).held_by
-        assert run.list_chains(str(store))[0] == first
+        assert prune(str(store), 1e-9, print).held_by
+        assert list_chains(str(store))[0] == first
         accepted = json.loads(sturdis("archive", "accept", str(store), "--json").stdout)
         assert accepted["accepted"]["keys_before"] == 500
         assert get_problems(store, server) == ""
-    run.prune(str(store), 1e-9, print)
-    assert len(run.list_chains(str(store))) == 1
+    prune(str(store), 1e-9, print)
+    assert len(list_chains(str(store))) == 1
     assert not any(name.endswith(layout.ACCEPTED_MARKER) for name, _size in store.objects())
 
 
@@ -243,7 +247,7 @@ def test_restoring_the_keys_clears_the_problem(server, store):
     ],
 )
 def test_detects_key_count_dropping_below_half(after, before, expected):
-    assert loss_detection.is_large_drop(after, before) is expected
+    assert is_large_drop(after, before) is expected
 
 
 @pytest.mark.parametrize(
@@ -257,10 +261,10 @@ def test_detects_key_count_dropping_below_half(after, before, expected):
 def test_max_loss_is_rejected_unless_the_server_enforces_it(settings, why, server):
     address = Address(LOOPBACK, server.port)
     server.call("CONFIG", "SET", "min-replicas-to-write", 1, "min-replicas-max-lag", 1)
-    run.require_max_loss_settings(address, 5)
+    require_max_loss_settings(address, 5)
     server.call(*settings)
     with pytest.raises(UsageError) as exc_info:
-        run.require_max_loss_settings(address, 5)
+        require_max_loss_settings(address, 5)
     assert why in exc_info.value.why
 
 

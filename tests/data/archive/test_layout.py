@@ -1,11 +1,19 @@
 """Naming and parsing of backup objects."""
 
+from collections.abc import Iterator
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.layout import Link, SegmentObject, StreamPosition, StreamSegmentHeader
+from sturdis.data.archive.layout import (
+    Link,
+    SegmentObject,
+    StreamPosition,
+    StreamSegmentHeader,
+    split_stream,
+)
 from sturdis.errors import ArchiveError
 
 pytestmark = pytest.mark.pure
@@ -100,7 +108,7 @@ def test_segment_header_fits_the_length_limit():
 def test_object_is_split_into_its_segments():
     first = HEAD.encode_line() + b"body\r\nmore"
     second = HEAD.encode_line() + b"#STURDIS x"
-    assert list(layout.split("name", first + second)) == [
+    assert list(split("name", first + second)) == [
         (HEAD, b"body\r\nmore", first),
         (HEAD, b"#STURDIS x", second),
     ]
@@ -111,7 +119,7 @@ def test_object_is_split_into_its_segments():
 )
 def test_content_without_a_header_is_damaged(content):
     with pytest.raises(ArchiveError) as exc_info:
-        list(layout.split("name", content))
+        list(split("name", content))
     assert exc_info.value.code == "archive.damaged"
 
 
@@ -123,3 +131,13 @@ def test_segment_with_wrong_position_or_history_is_damaged(number, before):
     layout.require_successor("name", HEAD, 7, Link(100, "a" * 64))
     with pytest.raises(ArchiveError):
         layout.require_successor("name", HEAD, number, before)
+
+
+def split(name: str, content: bytes) -> Iterator[tuple[StreamSegmentHeader, bytes, bytes]]:
+    """Yield (header, body, raw bytes) for each segment in an object.
+
+    Raises:
+        ArchiveError: `archive.damaged`.
+    """
+    for line, head, body in split_stream(name, (content,)):
+        yield head, body, line + body

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, run, segments
+from sturdis.data.archive import layout, segments
 from sturdis.data.archive.notices import DataLossDetected
+from sturdis.data.archive.prune import remove_expired
 from sturdis.data.archive.stream.loss import snapshot_keys
 from tests.support.backup_sites import (
     HOUR_MS,
@@ -221,7 +222,7 @@ def test_keeps_the_snapshot_from_before_a_flush(backup_env):
         backup_env.server.call("FLUSHALL")
     (chain,) = segments.load_chains(backup_env.store)
     assert sturdis("archive", "snapshot", backup_env.address).returncode == 0
-    assert run.remove_expired(backup_env.store, clock.now_ms() + HOUR_MS, print).held_by
+    assert remove_expired(backup_env.store, clock.now_ms() + HOUR_MS, print).held_by
     assert segments.load_chains(backup_env.store)[0].snapshots[0] == chain.snapshots[0]
 
 

@@ -5,7 +5,7 @@ import urllib.request
 
 import pytest
 
-from sturdis.data.archive import run, segments
+from sturdis.data.archive import segments
 from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.notices import (
     InSync,
@@ -15,6 +15,7 @@ from sturdis.data.archive.notices import (
     ResumePosition,
     SnapshotRenewed,
 )
+from sturdis.data.archive.status import status
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer import maintenance
 from sturdis.data.archive.stream.writer.archiver import Archiver
@@ -119,13 +120,13 @@ def test_failed_restore_test_fails_status_and_requests_a_new_chain(server, store
         archiver.next(InSync)
         (snapshot,) = (tmp_path / "archive").glob("*/*.rdb.zst")
         snapshot.write_bytes(snapshot.read_bytes()[:-8])
-        assert run.status(str(store), None).problems == ()
+        assert status(str(store), None).problems == ()
         outcome = run_maintenance(
             MaintenanceRequest(str(store), Address(LOOPBACK, server.port), MaintenancePolicy())
         )
     assert outcome.needs_full_resync
     assert outcome.should_retry
-    assert "is damaged" in run.status(str(store), None).problems[0]
+    assert "is damaged" in status(str(store), None).problems[0]
 
 
 def test_reports_permissions_that_a_restore_test_needs(server, store):

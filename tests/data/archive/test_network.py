@@ -4,12 +4,12 @@ import os
 
 import pytest
 
-from sturdis.data.archive import run
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.bucket_store import PART_SIZE
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.s3_store import S3Store
 from sturdis.data.archive.stores.store import ExistsError
+from sturdis.data.archive.stream.inventory import verify
 from sturdis.data.restore.restore_testing import run_restore_test
 from sturdis.errors import ArchiveError
 from sturdis.model.target import TargetRequest
@@ -135,7 +135,7 @@ def test_backup_test_and_restore_survive_dropped_connections(conn, store, tmp_pa
             target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
             assert run_restore_test(target, str(store), None).differences == ()
             expected = digest(server)
-    assert not any(report.damage for report in run.verify(str(store), lambda *_: None))
+    assert not any(report.damage for report in verify(str(store), lambda *_: None))
     with restored(store, "latest", tmp_path / "back") as restored_server:
         assert digest(restored_server) == expected
     assert conn.hits >= 7

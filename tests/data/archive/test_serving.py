@@ -8,7 +8,7 @@ import time
 import pytest
 
 from sturdis.data.archive import layout, segments
-from sturdis.data.archive import run as archive
+from sturdis.data.archive.log import log
 from sturdis.data.archive.notices import (
     InSync,
     ObjectsPruned,
@@ -17,11 +17,13 @@ from sturdis.data.archive.notices import (
     SnapshotRenewed,
 )
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.inventory import verify
 from sturdis.data.restore import serving
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
-from sturdis.model.spec import Archive, Spec
+from sturdis.model.spec import Spec
+from sturdis.model.spec.archive import Archive
 from sturdis.model.target import TargetRequest
 from tests.support import buckets, shells
 from tests.support.bad_links import FaultyProxy
@@ -33,7 +35,7 @@ from tests.support.started import WITH_PASSWORDS
 
 def await_stored(pod: Pod, word: bytes) -> None:
     def is_stored() -> bool:
-        return any(archive.log(pod.store, lambda command: word in command.words))
+        return any(log(pod.store, lambda command: word in command.words))
 
     wait_until(is_stored, "the archive has it")
 
@@ -170,7 +172,7 @@ def test_restore_test_creates_a_snapshot_and_prunes_older_data(server, shell_nam
             assert conn.call("EXISTS", "first", "second") == 2
             conn.call("SELECT", 3)
             assert conn.call("GET", "third") == b"1"
-    report, *_begun_since = archive.verify(pod.store, lambda _done, _total: None)
+    report, *_begun_since = verify(pod.store, lambda _done, _total: None)
     assert not report.damage
     assert not report.chain.problems
 

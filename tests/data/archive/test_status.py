@@ -10,7 +10,7 @@ from pyrage import x25519
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.archive import lease, run, schedule, segments, status
+from sturdis.data.archive import lease, schedule, segments, status
 from sturdis.data.archive.exports import export_creation, inventory
 from sturdis.data.archive.exports.run import ContinuousExporter
 from sturdis.data.archive.layout import RestoreTestResult
@@ -35,6 +35,7 @@ from tests.support.archives import (
     maintained,
     wait_until_stored,
 )
+from tests.support.backup_calls import list_chains
 from tests.support.running import error_code, run_printed_command, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 
@@ -59,7 +60,7 @@ def get_url(server, login=""):
 
 
 def get_problems(store, server):
-    return "\n".join(run.status(str(store), TargetRequest(get_url(server))).problems)
+    return "\n".join(status.status(str(store), TargetRequest(get_url(server))).problems)
 
 
 def write(server, *args):
@@ -113,7 +114,7 @@ def test_status_fails_until_the_user_has_the_documented_permissions(server, stor
         server.call("ACL", "SETUSER", "backup", *documented)
         assert next_notice(RestoreTestFinished, despite_failures=True).proof.differences == ()
         next_notice(ObjectsPruned)
-        assert run.status(str(store), TargetRequest(login)).problems == ()
+        assert status.status(str(store), TargetRequest(login)).problems == ()
     assert server.info("stats")["sync_full"] == "1"
 
 
@@ -186,8 +187,8 @@ def test_snapshots_continue_after_a_loss_and_pruning_keeps_it(server, store):
             assert outcome.renewed
         server.call("FLUSHALL")
         server.call("DEBUG", "CHANGE-REPL-ID")
-    (loss,) = run.status(str(store), None).losses
-    assert loss.position == run.list_chains(str(store))[0].positions[1]
+    (loss,) = status.status(str(store), None).losses
+    assert loss.position == list_chains(str(store))[0].positions[1]
 
 
 @embedded
@@ -223,7 +224,7 @@ def test_restore_time_uses_corrected_clock(server, store):
     result = sturdis("restore", str(store), "--to", str(after), "--dry-run")
     assert result.stdout.startswith("2 keys will be restored")
     assert "clock was set back" in result.stderr
-    assert "in the future" in run.status(str(store), None).notes[0]
+    assert "in the future" in status.status(str(store), None).notes[0]
 
 
 @embedded

@@ -11,8 +11,10 @@ from contextlib import ExitStack, closing
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import run, segments
+from sturdis.data.archive import segments
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.prune import remove_expired
+from sturdis.data.archive.status import status
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import snapshot
 from sturdis.data.restore.plan import AtTime, Latest
@@ -119,7 +121,7 @@ class Site:
             return False
 
     def problems(self):
-        return run.status(str(self.store), self.target).problems
+        return status(str(self.store), self.target).problems
 
     def follow_advice(self):
         (command,) = re.findall(r"sturdis restore .*", "\n".join(self.problems()))
@@ -148,7 +150,7 @@ class Site:
 
     def snapshot_and_prune(self):
         snapshot.create_snapshot(str(self.store), None)
-        run.remove_expired(self.store, clock.now_ms(), print)
+        remove_expired(self.store, clock.now_ms(), print)
 
     def proof(self):
         self.add()

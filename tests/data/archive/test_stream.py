@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.data.archive.stream import wire
-from sturdis.data.archive.stream.wire import ReplicationBuffer, StreamError
+from sturdis.data.archive.stream.parsing import StreamError, has_flush, parse_commands
+from sturdis.data.archive.stream.wire import ReplicationBuffer
 from sturdis.model.aof.scan import scan
 from tests.support.append_only import COMMANDS, EXEC, MULTI, TRANSACTIONS, command, split_at
 
@@ -91,16 +92,14 @@ def test_rejects_malformed_commands(wrong):
 @given(UNITS)
 def test_parses_each_command_with_its_transaction_and_database(units):
     body = wire.encode_select(3) + b"".join(units)
-    parsed = list(wire.parse_commands(body))
+    parsed = list(parse_commands(body))
     assert b"".join(command(*parsed_command.words) for parsed_command in parsed) == body
     assert {parsed_command.start for parsed_command in parsed} <= {
         len(wire.encode_select(3)) + sum(map(len, units[:count])) for count in range(len(units))
     } | {0}
 
 
-def test_finds_last_flush_and_ignores_its_name_in_values():
+def test_finds_a_flush_in_any_case():
     flush = command(b"flushall", b"ASYNC")
-    named = command(b"SET", b"k", b"\r\nFLUSHALL\r\n")
-    assert wire.find_last_flush(SET + named) is None
-    assert wire.find_last_flush(SET + flush + named) == len(SET)
-    assert wire.find_last_flush(SET + MULTI + SET + flush + EXEC) == len(SET)
+    assert not has_flush(SET)
+    assert has_flush(SET + MULTI + SET + flush + EXEC)

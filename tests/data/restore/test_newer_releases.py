@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
 from sturdis.data.archive.notices import (
     InSync,
@@ -17,6 +16,7 @@ from sturdis.data.archive.notices import (
     RestoreTestFinished,
     SnapshotStarted,
 )
+from sturdis.data.archive.status import status
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceRequest
 from sturdis.data.restore import restore_testing, run
@@ -27,6 +27,7 @@ from sturdis.model.address import Address
 from tests import matrix, tiers
 from tests.support import SUPPORT
 from tests.support.archives import SETTINGS, archiving, maintained, wait_until_stored
+from tests.support.backup_calls import restore_into
 from tests.support.contents import dump_keys
 from tests.support.moves import url
 from tests.support.running import error_code, sturdis
@@ -109,8 +110,8 @@ def fill_queue(node, server, name):
     subprocess.run(command, input=code, text=True, check=True, capture_output=True)
 
 
-def restore_into(store, target):
-    return run.restore_into(RestoreRequest(store, Latest()), url(target), lambda _plan: None)
+def restore_latest(store, target):
+    return restore_into(RestoreRequest(store, Latest()), url(target), lambda _plan: None)
 
 
 @pytest.mark.slow
@@ -122,10 +123,10 @@ def test_full_restore_matches_original_server(row, tmp_path):
     ):
         write(live, row, "stream:")
         assert restore_testing.run_restore_test(url(live), store, None).differences == ()
-        assert archive.status(store, url(live)).problems == ()
+        assert status(store, url(live)).problems == ()
         expected = dump_keys(live)
     with start_server(tmp_path / "twin", server=row.server) as twin:
-        restored = restore_into(store, twin)
+        restored = restore_latest(store, twin)
         assert dump_keys(twin) == expected
     assert ("stream:stream in database 2" in restored.idempotent_streams) == (row is REDIS_88)
     assert ("snapshot:stream in database 2" in restored.idempotent_streams) == (row is REDIS_88)
@@ -181,7 +182,7 @@ def test_whole_restore_shows_keys_that_need_a_newer_server(tmp_path):
         assert twin.call("DBSIZE") == 0
         assert not (tmp_path / "folder").exists()
         request = RestoreRequest(store, Latest(), REDIS_88.server)
-        run.restore_into(request, url(twin), lambda _plan: None)
+        restore_latest(request, url(twin), lambda _plan: None)
         assert twin.call("ARGET", "rows", 0) == b"a"
 
 
@@ -209,7 +210,7 @@ def test_plan_names_streams_that_lose_their_idempotency_records(tmp_path):
 def test_only_the_queues_are_tested_while_a_key_needs_a_newer_server(tmp_path):
     def problems():
         wait_until_stored(live)
-        return " ".join(archive.status(store, url(live)).problems)
+        return " ".join(status(store, url(live)).problems)
 
     with start_archived_server(REDIS_88, tmp_path) as (live, store):
         live.call("ARSET", "seats", 0, "a")

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
 from sturdis.data.archive.notices import InSync, RestoreLimited, SnapshotStarted
+from sturdis.data.archive.status import status
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
 from sturdis.data.restore import restore_testing, run
@@ -80,7 +80,7 @@ def test_backup_starts_without_a_warning_and_restores_everything(product, tmp_pa
         next_notice(InSync)
         live.call("RESTORE", "copy", 0, live.call("DUMP", "hash"))
         wait_until_stored(live)
-        assert archive.status(str(store), url(live)).problems == ()
+        assert status(str(store), url(live)).problems == ()
         assert restore_testing.run_restore_test(url(live), str(store), None).differences == ()
         expected = dump_keys(live)
     chain = segments.load_chains(store)[0]
@@ -120,7 +120,7 @@ def test_unknown_command_in_a_queue_fails_the_status_and_the_restore_test(produc
         backup.next(InSync)
         live.call("NEWADD", "tags", "a")
         wait_until_stored(live)
-        (problem,) = archive.status(str(store), url(live)).problems
+        (problem,) = status(str(store), url(live)).problems
         partial_test = restore_testing.run_restore_test(url(live), str(store), None)
         assert "tags (written by NEWADD)" in partial_test.left_out
         live.call("NEWADD", "bull:mails:tags", "a")

@@ -16,7 +16,7 @@ from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import plan
 from sturdis.data.restore.replacing import replace_data
-from sturdis.data.restore.run import RestoreRequest, restore_into
+from sturdis.data.restore.run import RestoreRequest
 from sturdis.data.restore.transfer import KeyLog, KeyTransfer
 from sturdis.errors import ArchiveError, TargetError
 from sturdis.model.address import Address
@@ -25,6 +25,7 @@ from sturdis.model.render import pod_scripts
 from sturdis.model.target import TargetRequest
 from tests import matrix
 from tests.support.archives import SETTINGS, archiving, digest, wait_until_stored
+from tests.support.backup_calls import restore_into
 from tests.support.running import STURDIS, error_code
 from tests.support.servers import LOOPBACK, TcpProxy, start_server
 

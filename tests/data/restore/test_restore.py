@@ -32,6 +32,7 @@ from tests.support.archives import (
     restored,
     wait_until_stored,
 )
+from tests.support.backup_calls import restore_into
 from tests.support.running import STURDIS, error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.tiers import ROOT
@@ -301,7 +302,7 @@ def test_failed_restore_keeps_keys_changed_by_other_clients(store, tmp_path):
         request = run.RestoreRequest(str(store), plan.Latest())
         target = TargetRequest(f"redis://{LOOPBACK}:{server.port}")
         with pytest.raises(TargetError) as exc_info:
-            run.restore_into(request, target, lambda _found: None, interfere)
+            restore_into(request, target, lambda _found: None, interfere)
         assert exc_info.value.code == "target.in_use"
         assert "others may have changed them: 1" in exc_info.value.why
         assert server.call("KEYS", "*") == (theirs[0].encode(),)
@@ -327,7 +328,7 @@ def test_aborted_restore_leaves_nothing(store, tmp_path):
                 sending.join()
 
         with pytest.raises(KeyboardInterrupt):
-            run.restore_into(request, target, lambda _found: None, interrupt)
+            restore_into(request, target, lambda _found: None, interrupt)
         assert server.call("DBSIZE") == 0
 
         def fill(step: CopyProgress) -> None:
@@ -335,7 +336,7 @@ def test_aborted_restore_leaves_nothing(store, tmp_path):
                 server.call("CONFIG", "SET", "maxmemory", 1)
 
         with pytest.raises(TargetError) as exc_info:
-            run.restore_into(request, target, lambda _found: None, fill)
+            restore_into(request, target, lambda _found: None, fill)
         assert "OOM" in exc_info.value.why
         assert "is removed again" in exc_info.value.why
         assert server.call("DBSIZE") == 0

@@ -1,7 +1,6 @@
 """How `apply` diagnoses the backup process from its pod and log."""
 
 import random
-from functools import partial
 
 import pytest
 
@@ -11,7 +10,8 @@ from sturdis.cli.shared.output import Output
 from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, SnapshotStarted
 from sturdis.data.archive.stores.store import unavailable_error
 from sturdis.deploy.apply.archiver import evaluate_archiver
-from sturdis.model.spec import Archive, Spec, Tools
+from sturdis.model.spec import Spec, Tools
+from sturdis.model.spec.archive import Archive
 from tests.support.cluster_objects import COMMANDS, make_pod
 
 pytestmark = pytest.mark.pure
@@ -24,8 +24,8 @@ REFUSED = unavailable_error("s3://jobs/redis", "NoSuchBucket: it does not exist"
 def format_log(capsys):
     """Return a function that gives what an archiver prints of some notices."""
 
-    def text(*notices, health_events=True):
-        tell = make_notice_printer(Output(), health_events=health_events)
+    def text(*notices):
+        tell = make_notice_printer(Output(), health_events=True)
         for notice in notices:
             tell(notice)
         return capsys.readouterr().err
@@ -33,13 +33,9 @@ def format_log(capsys):
     return text
 
 
-@pytest.mark.parametrize("health_events", [True, False], ids=["current image", "older image"])
-def test_reports_rejected_store_until_it_works(format_log, health_events):
-    format_log = partial(format_log, health_events=health_events)
+def test_reports_rejected_store_until_it_works(format_log):
     behind = BackupInterrupted(REFUSED.what, REFUSED.why, REFUSED.code)
     assert not evaluate_archiver(SPEC, make_pod(SPEC), "", COMMANDS).is_known
-    of_older_image = f"archive: falls behind, and tries again: {REFUSED.what}\n   why: denied\n"
-    assert evaluate_archiver(SPEC, make_pod(SPEC), of_older_image, COMMANDS).trouble.why == "denied"
     result = evaluate_archiver(SPEC, make_pod(SPEC), format_log(behind), COMMANDS)
     assert result.trouble
     assert result.trouble.what == REFUSED.what

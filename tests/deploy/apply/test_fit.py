@@ -7,13 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from sturdis.deploy.apply import plan, pod_compatibility, preflight, running_server, topology
+from sturdis.deploy.apply import plan, pod_compatibility, running_server, topology
 from sturdis.deploy.apply.facts import DataFile, PodServerInfo
 from sturdis.errors import ClusterError
 from sturdis.model import spec as specs
 from sturdis.model.facts import Unavailable
 from sturdis.model.spec import Access, Memory, Spec
 from tests.support.cluster_objects import make_pod, make_running_facts
+from tests.support.preflight import run_preflight_checks
 
 pytestmark = pytest.mark.pure
 
@@ -167,7 +168,7 @@ def test_rejects_change_to_sentinel_while_server_is_down():
     facts = make_running_facts(single, pod=make_pod(single, ready=False))
     for refuse in (
         topology.ensure_can_prepare,
-        lambda *both: preflight.run_preflight_checks(*both, adopt=False),
+        lambda *both: run_preflight_checks(*both, adopt=False),
     ):
         with pytest.raises(ClusterError, match="is not ready"):
             refuse(group, facts)

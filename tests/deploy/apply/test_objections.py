@@ -11,7 +11,7 @@ import pytest
 
 from sturdis.access.kubernetes import rbac
 from sturdis.access.kubernetes.rbac import Permission
-from sturdis.deploy.apply import preflight, takeover
+from sturdis.deploy.apply import takeover
 from sturdis.deploy.apply.facts import ApplyFacts, optional_permissions, required_permissions
 from sturdis.errors import ClusterError
 from sturdis.model.facts import Unavailable
@@ -25,7 +25,8 @@ from sturdis.model.manifests import (
     Ref,
 )
 from sturdis.model.render.redis_conf import SECRET_KEY_OWNERS
-from sturdis.model.spec import Access, Board, Monitoring, Spec, Storage, Tools, Watch
+from sturdis.model.spec import Access, Board, Monitoring, Spec, Storage, Tools
+from sturdis.model.spec.watch import Watch
 from tests.support.cluster_objects import (
     COMMANDS,
     KUBECTL,
@@ -34,6 +35,7 @@ from tests.support.cluster_objects import (
     make_pod,
     make_running_facts,
 )
+from tests.support.preflight import run_preflight_checks
 
 pytestmark = pytest.mark.pure
 
@@ -45,7 +47,7 @@ FOREIGN = {"by": "kubectl-client-side-apply", "operation": "Update"}
 
 def catch_error(spec: Spec, facts: ApplyFacts, *, adopt: bool = False) -> ClusterError:
     with pytest.raises(ClusterError) as exc_info:
-        preflight.run_preflight_checks(spec, facts, adopt=adopt)
+        run_preflight_checks(spec, facts, adopt=adopt)
     return exc_info.value
 
 
@@ -60,8 +62,8 @@ def modify_object(facts: ApplyFacts, ref: Ref, change: Callable[[Manifest], Any]
 
 @pytest.mark.parametrize("adopt", [True, False])
 def test_accepts_empty_cluster_and_own_deployment(adopt):
-    preflight.run_preflight_checks(SPEC, make_empty_facts(SPEC), adopt=adopt)
-    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC), adopt=adopt)
+    run_preflight_checks(SPEC, make_empty_facts(SPEC), adopt=adopt)
+    run_preflight_checks(SPEC, make_running_facts(SPEC), adopt=adopt)
 
 
 @pytest.mark.parametrize(("version", "taken"), [((1, 26), False), ((1, 27), True), ((1, 40), True)])
@@ -102,7 +104,7 @@ def test_rejects_foreign_objects_and_names_their_owner():
     assert error.code == "cluster.foreign"
     assert "kubectl-client-side-apply" in error.why
     assert "--adopt" in error.do
-    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC, **FOREIGN), adopt=True)
+    run_preflight_checks(SPEC, make_running_facts(SPEC, **FOREIGN), adopt=True)
 
 
 def test_warns_of_a_helm_release():
@@ -141,7 +143,7 @@ def test_label_without_an_application_is_not_argo_cd():
     facts = modify_object(
         make_running_facts(SPEC), CLIENTS, lambda manifest: manifest["metadata"].update(labels)
     )
-    preflight.run_preflight_checks(SPEC, facts, adopt=False)
+    run_preflight_checks(SPEC, facts, adopt=False)
 
 
 def test_never_adopts_objects_of_an_operator():
@@ -173,7 +175,7 @@ def test_larger_claim_suggests_a_config_change():
 
 
 def test_equivalent_quantity_is_the_same_size():
-    preflight.run_preflight_checks(
+    run_preflight_checks(
         SPEC, make_running_facts(SPEC, claim=make_claim(size="10240Mi")), adopt=False
     )
 
@@ -196,15 +198,15 @@ def test_claim_of_another_class_is_rejected():
 def test_missing_storage_class_matters_only_for_a_new_claim():
     error = catch_error(SPEC, make_empty_facts(SPEC, storage_class=None))
     assert error.code == "cluster.storage_class"
-    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC, storage_class=None), adopt=False)
-    preflight.run_preflight_checks(
+    run_preflight_checks(SPEC, make_running_facts(SPEC, storage_class=None), adopt=False)
+    run_preflight_checks(
         SPEC, make_empty_facts(SPEC, storage_class=Unavailable("forbidden")), adopt=False
     )
 
 
 def test_default_storage_class_accepts_any_claim():
     anything = Spec(storage=Storage(storage_class=None))
-    preflight.run_preflight_checks(
+    run_preflight_checks(
         anything, make_running_facts(anything, claim=make_claim(storage_class="gp3")), adopt=False
     )
 
@@ -214,7 +216,7 @@ def test_existing_claim_must_exist_in_any_class():
     error = catch_error(theirs, make_empty_facts(theirs))
     assert error.code == "cluster.claim"
     assert error.what == "PVC jobs does not exist"
-    preflight.run_preflight_checks(
+    run_preflight_checks(
         theirs, make_running_facts(theirs, claim=make_claim(storage_class="gp3")), adopt=False
     )
 
@@ -245,9 +247,7 @@ def test_advice_for_an_incomplete_secret_touches_only_the_missing_keys(keys):
 def test_accepts_complete_or_unreadable_secret():
     all_keys = frozenset({"password", "exporter-password", "sturdis-password", "more"})
     for keys in (all_keys, Unavailable("forbidden")):
-        preflight.run_preflight_checks(
-            SECURED, make_empty_facts(SECURED, secret_keys=keys), adopt=False
-        )
+        run_preflight_checks(SECURED, make_empty_facts(SECURED, secret_keys=keys), adopt=False)
 
 
 def test_rejects_dashboard_without_password():
@@ -256,9 +256,7 @@ def test_rejects_dashboard_without_password():
     assert error.code == "cluster.secret"
     assert "create secret generic page --from-env-file=/dev/stdin" in error.do
     for keys in (frozenset({"password"}), Unavailable("forbidden")):
-        preflight.run_preflight_checks(
-            spec, make_empty_facts(spec, page_secret_keys=keys), adopt=False
-        )
+        run_preflight_checks(spec, make_empty_facts(spec, page_secret_keys=keys), adopt=False)
 
 
 def test_watch_requires_a_notification_url():
@@ -269,9 +267,7 @@ def test_watch_requires_a_notification_url():
     only_beats = make_empty_facts(spec, watch_secret_keys=frozenset({"STURDIS_HEARTBEAT"}))
     assert "is missing the key STURDIS_NOTIFY" in catch_error(spec, only_beats).what
     for keys in (frozenset({"STURDIS_NOTIFY"}), Unavailable("forbidden")):
-        preflight.run_preflight_checks(
-            spec, make_empty_facts(spec, watch_secret_keys=keys), adopt=False
-        )
+        run_preflight_checks(spec, make_empty_facts(spec, watch_secret_keys=keys), adopt=False)
 
 
 def test_terminating_namespace_gets_a_wait_command():
@@ -287,7 +283,7 @@ def test_rejects_bare_pod_with_the_same_name():
     error = catch_error(SPEC, make_empty_facts(SPEC, pod=foreign))
     assert error.code == "cluster.foreign"
     assert "pod/redis-0" in error.what
-    preflight.run_preflight_checks(
+    run_preflight_checks(
         SPEC, make_empty_facts(SPEC, pod=make_pod(SPEC)), adopt=False
     )  # adopt_command was cut short
 
@@ -351,7 +347,7 @@ def test_does_not_adopt_statefulset_with_data_elsewhere(change, expected):
 )
 def test_adopts_statefulset_with_matching_data_path(words):
     facts = foreign_set(lambda manifest: _set_arguments(manifest, *words))
-    preflight.run_preflight_checks(SPEC, facts, adopt=True)
+    run_preflight_checks(SPEC, facts, adopt=True)
 
 
 def test_warns_when_adoption_removes_the_password():
@@ -389,4 +385,4 @@ def test_pod_that_restores_from_a_backup_requires_it():
     assert error.code == "cluster.claim"
     assert "logs redis-0 -c restore" in error.do
     waiting["status"]["initContainerStatuses"] = [{"name": "restore", "state": {"terminated": {}}}]
-    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC, pod=waiting), adopt=False)
+    run_preflight_checks(SPEC, make_running_facts(SPEC, pod=waiting), adopt=False)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from sturdis.deploy.apply import preflight, takeover
+from sturdis.deploy.apply import takeover
 from sturdis.deploy.apply.facts import AofPersistenceState, ApplyFacts, DataFile, PodServerInfo
 from sturdis.deploy.apply.takeover import parse_persistence
 from sturdis.errors import ClusterError
@@ -15,6 +15,7 @@ from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import SERVICE, STATEFUL_SET, Manifest, Ref
 from sturdis.model.spec import Spec
 from tests.support.cluster_objects import KUBECTL, make_empty_facts, make_pod, make_running_facts
+from tests.support.preflight import run_preflight_checks
 
 pytestmark = pytest.mark.pure
 
@@ -48,12 +49,12 @@ def make_facts(
 
 def catch_error(found: ApplyFacts, *, adopt: bool = True) -> ClusterError:
     with pytest.raises(ClusterError) as exc_info:
-        preflight.run_preflight_checks(SPEC, found, adopt=adopt)
+        run_preflight_checks(SPEC, found, adopt=adopt)
     return exc_info.value
 
 
 def test_adopts_server_with_intact_aof_without_warning():
-    preflight.run_preflight_checks(SPEC, make_facts(parse_persistence(WHOLE)), adopt=True)
+    run_preflight_checks(SPEC, make_facts(parse_persistence(WHOLE)), adopt=True)
     assert list(takeover.persistence_warnings(SPEC, make_facts(parse_persistence(WHOLE)))) == []
 
 
@@ -104,7 +105,7 @@ def test_does_not_adopt_server_of_unknown_persistence(persistence, words):
 )
 def test_unreachable_server_is_evaluated_by_its_arguments_with_a_warning(words):
     cluster_facts = make_facts(Unavailable("you may not create pods/exec"), *words)
-    preflight.run_preflight_checks(SPEC, cluster_facts, adopt=True)
+    run_preflight_checks(SPEC, cluster_facts, adopt=True)
     (warning,) = takeover.persistence_warnings(SPEC, cluster_facts)
     assert "pods/exec" in warning
 
@@ -132,7 +133,7 @@ def test_hidden_settings_do_not_block_adoption():
     settings = parse_persistence(WHOLE.replace(FILES, "config-dir:\nconfig-appendfilename:\n"))
     assert isinstance(settings, AofPersistenceState)
     assert settings.settings == {}
-    preflight.run_preflight_checks(SPEC, make_facts(settings), adopt=True)
+    run_preflight_checks(SPEC, make_facts(settings), adopt=True)
 
 
 def make_server_with_files(*paths: str) -> PodServerInfo:
@@ -158,7 +159,7 @@ def test_rejects_hidden_settings_if_the_volume_lacks_the_default_files(persisten
 def test_accepts_hidden_settings_with_default_or_unlisted_files(persistence, paths):
     server = make_server_with_files("/data", "/data/appendonlydir", *paths)
     facts = make_facts(persistence, "--appendonly", "yes", running=server)
-    preflight.run_preflight_checks(SPEC, facts, adopt=True)
+    run_preflight_checks(SPEC, facts, adopt=True)
 
 
 @pytest.mark.parametrize("field", ["subPath", "subPathExpr"])
@@ -170,13 +171,13 @@ def test_rejects_bare_pod_with_data_in_a_subdirectory(field):
     ]
     bare["spec"]["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
     facts = make_empty_facts(SPEC, pod=bare, persistence=parse_persistence(WHOLE))
-    preflight.run_preflight_checks(SPEC, facts, adopt=True)
+    run_preflight_checks(SPEC, facts, adopt=True)
     bare["spec"]["containers"][0]["volumeMounts"][0][field] = "redis"
     assert "in the subdirectory redis" in catch_error(facts).why
 
 
 def test_statefulset_without_pod_or_claim_has_no_data_to_lose():
-    preflight.run_preflight_checks(SPEC, make_facts(None, pod=None, claim=None), adopt=True)
+    run_preflight_checks(SPEC, make_facts(None, pod=None, claim=None), adopt=True)
 
 
 def test_scaled_down_foreign_statefulset_is_not_adopted_unchecked():
@@ -194,7 +195,7 @@ def test_skips_persistence_check_for_own_deployment():
     assert takeover.find_unmanaged_container(None, make_unmanaged_pod()) == "redis"
     ours = make_running_facts(SPEC).live[Ref(STATEFUL_SET, "redis", "redis")]
     assert takeover.find_unmanaged_container(ours, make_unmanaged_pod()) is None
-    preflight.run_preflight_checks(
+    run_preflight_checks(
         SPEC, make_running_facts(SPEC, by="kubectl", operation="Update"), adopt=True
     )
 
@@ -250,7 +251,7 @@ def test_does_not_adopt_service_with_manual_endpoints():
 
 
 def test_accepts_own_service_and_one_without_other_endpoints():
-    preflight.run_preflight_checks(SPEC, make_running_facts(SPEC, service_pods={}), adopt=True)
-    preflight.run_preflight_checks(
+    run_preflight_checks(SPEC, make_running_facts(SPEC, service_pods={}), adopt=True)
+    run_preflight_checks(
         SPEC, make_facts(parse_persistence(WHOLE), service_pods={CLIENTS: ()}), adopt=True
     )

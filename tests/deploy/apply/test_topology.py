@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from sturdis.deploy.apply import members, preflight, topology
+from sturdis.deploy.apply import members, topology
 from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.apply.members import HandoverAction, SentinelPodState, SentinelState
 from sturdis.deploy.apply.plan import Action, ApplyStep
@@ -22,6 +22,7 @@ from tests.support.cluster_objects import (
     plan_steps,
     render_objects,
 )
+from tests.support.preflight import run_preflight_checks
 
 pytestmark = pytest.mark.pure
 
@@ -65,7 +66,7 @@ def make_facts(has: Spec, wanted: Spec, **other) -> ApplyFacts:
 
 
 def build_steps(spec: Spec, facts: ApplyFacts) -> tuple[ApplyStep, ...]:
-    preflight.run_preflight_checks(spec, facts, adopt=False)
+    run_preflight_checks(spec, facts, adopt=False)
     return topology.order_steps(spec, facts, plan_steps(spec, facts))
 
 
@@ -193,7 +194,7 @@ def test_handover_is_not_repeated_and_the_old_config_reverts_it():
 )
 def test_rejects_changes_that_could_lose_jobs_or_hang(has, wanted, other, why):
     with pytest.raises(SturdisError) as exc_info:
-        preflight.run_preflight_checks(wanted, make_facts(has, wanted, **other), adopt=True)
+        run_preflight_checks(wanted, make_facts(has, wanted, **other), adopt=True)
     assert why in exc_info.value.why
 
 

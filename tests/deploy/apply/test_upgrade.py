@@ -8,13 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.deploy.apply import preflight, takeover
+from sturdis.deploy.apply import takeover
 from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.errors import DataError
 from sturdis.model import servers
 from sturdis.model.servers import RdbFormat, ServerBinary, ServerChangeVerdict
 from sturdis.model.spec import Engine, Spec
 from tests.support.cluster_objects import make_empty_facts, make_running_facts
+from tests.support.preflight import run_preflight_checks
 
 pytestmark = pytest.mark.pure
 
@@ -142,9 +143,7 @@ def make_facts(image: str, *, started: bool = True, **more: Any) -> ApplyFacts:
 
 def test_server_that_cannot_read_the_data_is_rejected():
     with pytest.raises(DataError) as exc_info:
-        preflight.run_preflight_checks(
-            make_spec("redis:7.0.15"), make_facts("redis:8.0.2"), adopt=False
-        )
+        run_preflight_checks(make_spec("redis:7.0.15"), make_facts("redis:8.0.2"), adopt=False)
     error = exc_info.value
     assert error.code == "data.newer_server"
     assert error.exit_status == 11
@@ -165,7 +164,7 @@ def test_server_that_cannot_read_the_data_is_rejected():
 )
 def test_warns_of_irreversible_or_unknown_upgrade(new, words):
     facts = make_facts("redis:7.0.15")
-    preflight.run_preflight_checks(make_spec(new), facts, adopt=False)
+    run_preflight_checks(make_spec(new), facts, adopt=False)
     (warning,) = takeover.server_warnings(make_spec(new), facts)
     assert words in warning
 
@@ -173,18 +172,18 @@ def test_warns_of_irreversible_or_unknown_upgrade(new, words):
 def test_running_server_overrides_its_image():
     facts = replace(make_facts("redis:7.0.15"), server=ServerBinary("redis", (8, 0, 2), ""))
     with pytest.raises(DataError):
-        preflight.run_preflight_checks(make_spec("redis:7.2.4"), facts, adopt=False)
+        run_preflight_checks(make_spec("redis:7.2.4"), facts, adopt=False)
 
 
 def test_image_that_never_started_does_not_block_rollback():
     """As it stands when a mistaken image is mended: it does not even start."""
     facts = make_facts("redis:8.4.0", started=False)
-    preflight.run_preflight_checks(make_spec("redis:8.0.2"), facts, adopt=False)
+    run_preflight_checks(make_spec("redis:8.0.2"), facts, adopt=False)
     (warning,) = takeover.server_warnings(make_spec("redis:8.0.2"), facts)
     assert "redis:8.0.2 will not start" in warning
 
 
 @pytest.mark.parametrize("facts", [make_facts("redis:8.0.2"), make_empty_facts(Spec())])
 def test_unchanged_or_absent_server_gives_no_warning(facts):
-    preflight.run_preflight_checks(make_spec("redis:8.0.2"), facts, adopt=False)
+    run_preflight_checks(make_spec("redis:8.0.2"), facts, adopt=False)
     assert list(takeover.server_warnings(make_spec("redis:8.0.2"), facts)) == []

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
+from sturdis.data.archive.log import log
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError
 from sturdis.model import replies
@@ -24,7 +24,7 @@ def write(group, store, key):
         with contextlib.suppress(ArchiveError):
             if any(chain.snapshots for chain in segments.load_chains(open_store(store))):
                 group.call("SET", key, 1, at=replace(group.master, db=3))
-                return any(archive.log(store, lambda command: key.encode() in command.words))
+                return any(log(store, lambda command: key.encode() in command.words))
         return False
 
     wait_until(is_stored, f"the archive has {key}", every=0.2)

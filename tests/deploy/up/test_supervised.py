@@ -11,9 +11,9 @@ import threading
 import pytest
 
 from sturdis.access.local import binaries, data_folder, ports
-from sturdis.deploy.up import run as flow
 from sturdis.deploy.up import supervisor
 from sturdis.deploy.up.host import ServerRunner
+from sturdis.deploy.up.server_loop import run_server
 from sturdis.deploy.up.supervisor import Notice
 from sturdis.model.liveness import ServerTimeouts
 from tests.support.running import (
@@ -140,7 +140,7 @@ def test_server_that_hangs_is_replaced(tmp_path):
 
     limits = ServerTimeouts(start=20, stop=0.2, probe=0.1, silent_probes=3)
     thread = threading.Thread(
-        target=flow.run_server,
+        target=run_server,
         args=(host, limits, lambda: supervisor.PingReplyChanged("+PONG"), notify),
         daemon=True,
     )

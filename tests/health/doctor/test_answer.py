@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.cli.doctor import diagnoses
+from sturdis.cli.doctor.report import format_report
 from sturdis.cli.shared import junit
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SpecError, UsageError
@@ -218,7 +219,7 @@ def test_same_warning_for_1000_queues_is_grouped():
         Spec(), replace(make_running_server(), server=make_retention_facts(*names))
     )
     assert [finding.queue for finding in report.found if finding.id == "bullmq.retention"] == names
-    text = diagnoses.format_report(
+    text = format_report(
         replace(report, found=[make_diagnosis("ping"), *report.found]), verbose=False
     )
     assert text.count("[bullmq.retention]") == 1

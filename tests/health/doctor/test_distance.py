@@ -12,7 +12,8 @@ from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.run import doctor
 from sturdis.health.doctor.selection import filter_by_queues
 from sturdis.model.address import Address
-from sturdis.queues.check.run import CheckBudget, check
+from sturdis.queues.check.database import CheckBudget
+from sturdis.queues.check.run import check
 from tests.support.answers import render_output
 from tests.support.bad_links import LatencyProxy
 from tests.support.examining import diagnose_target

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from sturdis.cli.doctor import diagnoses
+from sturdis.cli.doctor.report import format_report
 from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE, Diagnoses
 from sturdis.health.doctor.facts import (
     AclDenial,
@@ -169,7 +169,7 @@ def test_evictions_under_an_earlier_policy_rank_below_a_pause():
 
 def test_command_in_a_note_keeps_its_own_line():
     result = Diagnoses("server", (), (), notes=["jobs failed\n  sturdis queues retry mails"])
-    printed = diagnoses.format_report(result, verbose=False)
+    printed = format_report(result, verbose=False)
     assert "sturdis queues retry mails" in map(str.strip, printed.splitlines())
 
 

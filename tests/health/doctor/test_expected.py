@@ -7,7 +7,8 @@ import pytest
 from sturdis.access.local import clock
 from sturdis.errors import UsageError
 from sturdis.health.doctor import run
-from sturdis.health.watch.run import Watcher, WatchSettings
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.expectations import QueueExpectation
 from sturdis.model.bullmq.queues import Queue

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from sturdis.cli.doctor import diagnoses
+from sturdis.cli.doctor.report import format_report
 from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import (
     FailureStats,
@@ -263,7 +263,7 @@ def test_same_problem_in_many_queues_prints_one_entry():
     assert [(finding.id, finding.queue) for finding in report.found] == [
         ("workers.none", sample.queue.name) for sample in many
     ]
-    text = diagnoses.format_report(report, verbose=False)
+    text = format_report(report, verbose=False)
     assert text.startswith("5,000 of 5,000 queues have a problem")
     assert text.count("[workers.none]") == 1
     assert "The same applies to 4,990 more queues: mails-10, " in text
@@ -273,7 +273,7 @@ def test_same_problem_in_many_queues_prints_one_entry():
 def test_same_problem_in_few_queues_prints_a_line_each():
     few = [replace(IDLE, queue=Queue("bull", name)) for name in ("mails", "bills")]
     facts = make_running_server(queues=[QueueSamples(sample, sample) for sample in few], clients=[])
-    text = diagnoses.format_report(run.diagnose_server(Spec(), facts), verbose=False)
+    text = format_report(run.diagnose_server(Spec(), facts), verbose=False)
     assert text.count("[workers.none]") == 1
     assert re.findall(r"(\w+): 3 jobs are waiting", text) == ["mails", "bills"]
 

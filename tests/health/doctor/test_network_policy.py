@@ -6,7 +6,7 @@ from sturdis.errors import SpecError
 from sturdis.health.doctor.rules.network_policy import mentions_service
 from sturdis.model.render import network
 from sturdis.model.spec import Spec
-from sturdis.model.spec.file import parse
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 

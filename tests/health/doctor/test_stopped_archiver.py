@@ -11,11 +11,12 @@ from sturdis.access.kubernetes.watch import DeploymentWatch
 from sturdis.health.doctor import run
 from sturdis.model.render import archive, metadata, objects
 from sturdis.model.report import Severity
-from sturdis.model.spec import Archive, Spec, Tools
-from sturdis.model.spec.file import parse
+from sturdis.model.spec import Spec, Tools
+from sturdis.model.spec.archive import Archive
 from sturdis.model.target import ClusterRequest
 from tests.support.api_server import serve_objects
 from tests.support.cluster_objects import make_pod
+from tests.support.spec_text import parse
 
 SPEC = Spec(archive=Archive(store="s3://jobs/redis"), tools=Tools(image="absent:1"))
 THERE = ClusterRequest("there")

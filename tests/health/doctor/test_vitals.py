@@ -12,13 +12,13 @@ from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import ServerLoadSample, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.logs import findings, merging
-from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.health.doctor.rules import trends, vitals
 from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.commands import Commands
 from sturdis.model.spec import Spec
 from sturdis.model.steps import Effect
+from tests.support.answers import scan_log
 from tests.support.examining import SETTINGS, diagnose_target
 from tests.support.faults import url_of
 from tests.support.live_facts import (

@@ -6,7 +6,8 @@ from sturdis.health.verify import checks
 from sturdis.model.facts import NotVisible, Unavailable
 from sturdis.model.render.workload import build_placement
 from sturdis.model.report import Verdict
-from sturdis.model.spec import Pod, Spec
+from sturdis.model.spec import Spec
+from sturdis.model.spec.pod import Pod
 from sturdis.model.spec.proxy import Proxy
 from tests.support.in_cluster import LIVE_CLAIM, LIVE_POD, copy_and_modify, put, with_cluster
 

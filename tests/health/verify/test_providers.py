@@ -200,7 +200,7 @@ def test_advice_is_specific_to_provider(server, key):
         assert durability.verdict is Verdict.NOT_APPLICABLE
     else:
         assert durability.verdict is Verdict.FAIL
-        assert provider.persistence_advice.lower() in durability.do.lower().split("\n")
+        assert render_steps(provider.persistence_step).lower() in durability.do.lower().split("\n")
     advice = "\n".join(finding.do for finding in findings.values())
     for phrase in (
         "redis.conf",

@@ -6,7 +6,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.history import HOUR, HistoryDatabase, RoundMetrics
 from sturdis.health.watch.page import content
 from sturdis.health.watch.page.content import PageParams
-from sturdis.health.watch.run import WatchView
+from sturdis.health.watch.view import WatchView
 from sturdis.model.report import Severity
 
 NOW = 1_800_000_000.0

@@ -6,12 +6,12 @@ from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.watch.activity import AffectedJobs, JobStats, QueueActivity
-from sturdis.health.watch.alerting.resolution import (
+from sturdis.health.watch.alerting.tracking import update_tracked_findings
+from sturdis.health.watch.notices import (
     OUTCOME_FAILED_JOBS_REMAIN,
     OUTCOME_JOBS_REMOVED,
     OUTCOME_POSSIBLE_LOSS,
 )
-from sturdis.health.watch.alerting.tracking import update_tracked_findings
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue

@@ -11,11 +11,13 @@ from sturdis.access.bullmq import lists, queues
 from sturdis.access.bullmq.snapshot_reader import MISSING_KEY_GRACE_READS, QuickSnapshotReader
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.watch.rounds import LIST_SAMPLING_THRESHOLD
-from sturdis.health.watch.run import Watcher, WatchSettings
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.target import TargetRequest
-from sturdis.queues.check.run import CheckBudget, check
+from sturdis.queues.check.database import CheckBudget
+from sturdis.queues.check.run import check
 from tests.support.examining import HOST_FINDING_IDS, SETTINGS
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.watching import build_waiting_queue, fill, hook, make_idle_queue, run_jobs

@@ -10,7 +10,8 @@ import pytest
 from sturdis.access.local import binaries
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.watch.alerting.counters import QUIET_CHECKS_TO_RESOLVE
-from sturdis.health.watch.run import Watcher, WatchSettings
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
 from tests import tiers

@@ -34,7 +34,7 @@ def test_each_destination_gets_one_message_from_options_files_and_variables(tmp_
     with hook() as plain, hook() as of_apprise:
         file = tmp_path / "urls"
         file.write_text(
-            f"# the team\nhttp://me:p%40ss@{plain.place}/x\n\njson://{of_apprise.place}/x\n"
+            f"# the team\nhttp://me:p%40ss@{plain.endpoint}/x\n\njson://{of_apprise.endpoint}/x\n"
         )
         assert sturdis("watch", "--test", "--notify", f"@{file}").returncode == 0
         sturdis("watch", "--test", env=os.environ | {"STURDIS_NOTIFY": plain.url})
@@ -47,7 +47,7 @@ def test_each_destination_gets_one_message_from_options_files_and_variables(tmp_
 def test_error_or_redirect_does_not_count_as_delivered(scheme, status):
     with hook() as receiver:
         receiver.status = status
-        result = sturdis("watch", "--test", "--notify", f"{scheme}://{receiver.place}/s3cret")
+        result = sturdis("watch", "--test", "--notify", f"{scheme}://{receiver.endpoint}/s3cret")
     assert result.returncode == 1
     assert receiver.beats == 0
     assert f"failed: HTTP status {status}" in result.stdout
@@ -81,7 +81,7 @@ def test_chat_message_is_split_and_formats_commands_as_code():
     stuck = STUCK.revise(steps=make_step("resume it", "sturdis queues resume a_b"))
     notices = [*(Notice("risk", 1, risk) for risk in risks), Notice("problem", 2, stuck)]
     with hook() as mattermost:
-        destination = AlertDestination(f"mmost://{mattermost.place}/token", "URL")
+        destination = AlertDestination(f"mmost://{mattermost.endpoint}/token", "URL")
         assert not destination.send(AlertMessage("server", notices))
     posts = [json.loads(body)["text"] for body in mattermost.bodies]
     assert len(posts) <= MAX_POSTS
@@ -102,7 +102,7 @@ def test_chat_message_is_split_and_formats_commands_as_code():
 def test_ntfy_message_has_priority_and_link(kind, severity, query, priority):
     notice = Notice(kind, 2, replace(STUCK, severity=severity), recovery="workers are back")
     with hook() as ntfy:
-        destination = AlertDestination(f"ntfy://{ntfy.place}/topic?mode=private{query}", "URL")
+        destination = AlertDestination(f"ntfy://{ntfy.endpoint}/topic?mode=private{query}", "URL")
         assert not destination.send(
             AlertMessage("server", [notice], "shop", "https://watch.example/")
         )
@@ -121,7 +121,7 @@ def test_ntfy_message_fits_size_limit():
         for n in range(99)
     ]
     with hook() as ntfy:
-        destination = AlertDestination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
+        destination = AlertDestination(f"ntfy://{ntfy.endpoint}/topic?mode=private", "URL")
         assert not destination.send(AlertMessage("server", notices))
     (text,) = (json.loads(body)["message"] for body in ntfy.bodies)
     assert len(text.encode()) <= 4096
@@ -158,7 +158,7 @@ def test_posts_to_discord_api_10_in_the_thread_of_the_url(start, query):
         destination = AlertDestination(start + webhook + query, "URL")
         plugin = destination._service[0]  # noqa: SLF001  no URL can name its host
         plugin.notify_url = plugin.notify_url.replace(
-            "https://discord.com", f"http://{discord.place}"
+            "https://discord.com", f"http://{discord.endpoint}"
         )
         assert not destination.send(AlertMessage("server", [Notice("problem", 2, STUCK)]))
     assert discord.paths == [f"/api/v10/webhooks/{webhook}{query}"]
@@ -170,7 +170,7 @@ def test_posts_to_discord_api_10_in_the_thread_of_the_url(start, query):
 def test_ntfy_gets_its_message_if_apprise_makes_the_limit_read_only(fixed_limit):
     notices = [Notice("problem", 2, replace(STUCK, id=f"id.{n}")) for n in range(99)]
     with hook() as ntfy:
-        destination = AlertDestination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
+        destination = AlertDestination(f"ntfy://{ntfy.endpoint}/topic?mode=private", "URL")
         plugin = destination._service[0]  # noqa: SLF001  to stand in for a later Apprise
         read_only = {"body_maxlen": property(lambda _plugin: fixed_limit)}
         plugin.__class__ = type("NotifyNtfy", (type(plugin),), read_only)
@@ -188,7 +188,9 @@ def test_teams_message_uses_blank_lines_and_plain_commands(tmp_path):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*Authority(tmp_path / "ca").certificate("teams", "127.0.0.1"))
     with hook(tls) as teams:
-        destination = AlertDestination(f"workflows://{teams.place}/flow/signature?verify=no", "URL")
+        destination = AlertDestination(
+            f"workflows://{teams.endpoint}/flow/signature?verify=no", "URL"
+        )
         assert not destination.send(AlertMessage("server", [notice]))
     (card,) = (json.loads(body)["attachments"][0]["content"] for body in teams.bodies)
     lines = card["body"][-1]["text"].split("\n\n")
@@ -234,7 +236,7 @@ def test_no_post_to_discord_exceeds_its_limit_or_cuts_a_command(seed):
     with hook() as discord:
         destination = AlertDestination(f"discord://{'1' * 18}/{'t' * 64}", "URL")
         plugin = destination._service[0]  # noqa: SLF001  no URL can name its host
-        plugin.notify_url = f"http://{discord.place}"
+        plugin.notify_url = f"http://{discord.endpoint}"
         assert not destination.send(
             AlertMessage("server", notices, "shop", "https://watch.example/")
         )

@@ -33,8 +33,10 @@ from sturdis.health.watch.page.charts import format_datetime
 from sturdis.health.watch.page.content import QUEUES_PER_PAGE, PageParams
 from sturdis.health.watch.page.server import DashboardServer
 from sturdis.health.watch.page.style import SCRIPT
-from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.health.watch.state import default_state_dir
+from sturdis.health.watch.view import WatchView
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
 from tests.health.watch import example

@@ -12,7 +12,9 @@ from sturdis.data.archive.overview import BackupOverview
 from sturdis.health.doctor.diagnosis import Diagnoses
 from sturdis.health.doctor.notes import Note
 from sturdis.health.watch.observe import backup
-from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
+from sturdis.health.watch.view import WatchView
 from sturdis.model.target import TargetRequest
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.health.watch.dashboard import NOW, render_page, texts

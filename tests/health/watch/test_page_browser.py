@@ -12,7 +12,9 @@ from sturdis.health.watch.history import HOUR, MemoryReading, RoundMetrics
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import content
 from sturdis.health.watch.page.server import DashboardServer
-from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
+from sturdis.health.watch.view import WatchView
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
 from tests.support import browser

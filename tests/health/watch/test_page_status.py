@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from sturdis.health.watch.history import HOUR, HistoryDatabase
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.page import content, scales
-from sturdis.health.watch.run import WatchView
+from sturdis.health.watch.view import WatchView
 from sturdis.model.explanation import rank_causes
 from sturdis.model.steps import make_step
 from tests.health.watch.dashboard import (

@@ -7,7 +7,8 @@ import pytest
 
 from sturdis.health.doctor.run import doctor
 from sturdis.health.watch.notify.message import AlertMessage
-from sturdis.health.watch.run import Watcher, WatchSettings
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
 from tests import documents

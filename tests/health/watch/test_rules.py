@@ -2,7 +2,8 @@
 
 import pytest
 
-from sturdis.health.watch.stats.event_counts import MAX_NAMES, QueueStatsRecord
+from sturdis.health.watch.stats.event_counts import MAX_NAMES
+from sturdis.health.watch.stats.record import QueueStatsRecord
 from sturdis.model import formats
 from tests.health.watch.story import DAY, HOUR, Story
 

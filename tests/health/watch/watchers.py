@@ -1,6 +1,7 @@
 """Creates a watcher and an application for a test server."""
 
-from sturdis.health.watch.run import Watcher, WatchSettings
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.model.target import TargetRequest
 from tests.support.examining import HOST_FINDING_IDS
 from tests.support.export_sites import ExportBackupEnv, application

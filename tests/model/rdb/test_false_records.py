@@ -5,7 +5,7 @@ These files are built byte by byte, because a server writes keys and fields in a
 
 import pytest
 
-from sturdis.model.rdb.records import HASH, REDIS_HASH_WITH_TTLS, STRING
+from sturdis.model.rdb.layouts import HASH, REDIS_HASH_WITH_TTLS, STRING
 from sturdis.model.rdb.salvage import salvage
 from sturdis.model.rdb.scan import UnreadableRange, scan
 from tests.model.rdb.damaging import PAGE, SECTOR, find_spurious_records, make_rng, records

@@ -6,8 +6,9 @@ from collections import Counter
 import pytest
 
 from sturdis.model.rdb import checksum, writer
+from sturdis.model.rdb.layouts import STRING
 from sturdis.model.rdb.placement import DatabaseEvidence
-from sturdis.model.rdb.records import STRING, read
+from sturdis.model.rdb.records import read
 from sturdis.model.rdb.salvage import apply_evidence, salvage
 from tests.model.rdb import bases
 from tests.model.rdb.damaging import KINDS, PAGE, SECTOR, find_spurious_records, make_rng, records

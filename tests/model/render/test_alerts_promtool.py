@@ -8,7 +8,8 @@ import yaml
 
 from sturdis.access.metrics.samples import QUEUE_METRICS
 from sturdis.model.render import dashboard, monitoring
-from sturdis.model.spec import Archive, Monitoring, Spec, Thresholds, Tools
+from sturdis.model.spec import Monitoring, Spec, Thresholds, Tools
+from sturdis.model.spec.archive import Archive
 from tests import tiers
 from tests.support import alert_cases, promtool, queries
 from tests.support.alert_cases import CASES, HEALTHY, SPEC, Case

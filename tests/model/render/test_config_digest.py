@@ -5,9 +5,9 @@ import subprocess
 import pytest
 
 from sturdis.model.render import objects, workload
-from sturdis.model.spec import file
+from tests.support.spec_text import parse
 
-SPEC = file.parse(
+SPEC = parse(
     "{topology: sentinel, archive: {store: 's3://jobs/a'}, tools: {image: 'sturdis:1'},"
     " access: {tlsSecret: tls}, monitoring: {queues: ['a -- b # c']}}",
     source="sturdis.yaml",

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from sturdis.access.local import binaries, presync_backups, replication_position
+from sturdis.access.local.data_folder import POSITION_FILENAME
 from sturdis.model.aof import election, guard
 from sturdis.model.aof.stamp import PositionStamp
 from sturdis.model.render import objects, pod_scripts
@@ -170,7 +171,7 @@ def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
                 parts.parent, election.MemberDataState("damaged", stamp)
             )[1]
     left = {
-        (copy / presync_backups.POSITION_FILENAME).read_text()
+        (copy / POSITION_FILENAME).read_text()
         for copy in presync_backups.list_backups(parts.parent)
     }
     assert left == {"20 30 0\n", "30 20 0\n", "49 1 0\n"}

@@ -9,7 +9,9 @@ import yaml
 
 from sturdis.errors import UsageError
 from sturdis.model.render import metadata, network, objects, operators
-from sturdis.model.spec import Access, Archive, Memory, Persistence, Pod, Spec, Storage, Toleration
+from sturdis.model.spec import Access, Memory, Persistence, Spec, Storage
+from sturdis.model.spec.archive import Archive
+from sturdis.model.spec.pod import Pod, Toleration
 from tests.support import SUPPORT
 
 pytestmark = pytest.mark.pure

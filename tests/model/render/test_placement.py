@@ -10,12 +10,13 @@ from sturdis.model.manifests import Manifest
 from sturdis.model.render import objects
 from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import file as specfile
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 
 
 def render_manifests(text: str) -> dict[str, Manifest]:
-    return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+    return objects.deployment(parse(text, source="sturdis.yaml"))
 
 
 def render_pod_spec(text: str) -> Any:

@@ -17,6 +17,7 @@ from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import Access, Engine, Spec, Storage
 from sturdis.model.spec import file as specfile
 from tests.support import valid_specs
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 
@@ -60,7 +61,7 @@ def test_defaults_are_the_deployment_of_the_readme():
 
 def test_servers_services_do_not_select_the_backup_process():
     text = "archive: {store: 's3://jobs/redis'}\ntools: {image: 'sturdis:1'}"
-    manifests = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+    manifests = objects.deployment(parse(text, source="sturdis.yaml"))
     template = manifests["archive.yaml"]["spec"]["template"]
     selected = manifests["service.yaml"]["spec"]["selector"].items()
     assert not selected <= template["metadata"]["labels"].items()
@@ -69,7 +70,7 @@ def test_servers_services_do_not_select_the_backup_process():
 
 def test_max_loss_reaches_server_and_backup_process():
     text = "archive: {store: 's3://jobs/redis', maxLoss: 10s}\ntools: {image: 'sturdis:1'}"
-    manifests = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+    manifests = objects.deployment(parse(text, source="sturdis.yaml"))
     (archiver,) = manifests["archive.yaml"]["spec"]["template"]["spec"]["containers"]
     assert "--keep 30d --max-loss 10" in " ".join(archiver["args"])
     assert "min-replicas-max-lag 4" in manifests["configmap.yaml"]["data"]["redis.conf"]
@@ -125,7 +126,7 @@ def test_supports_tree_in_a_repository_subfolder():
 
 def test_only_changed_settings_replace_the_pod():
     def annotations(text: str):
-        spec = specfile.parse(text, source="sturdis.yaml")
+        spec = parse(text, source="sturdis.yaml")
         template = objects.deployment(spec)["statefulset.yaml"]["spec"]["template"]
         return template["metadata"]["annotations"]
 
@@ -147,7 +148,7 @@ def test_pod_is_restricted_and_has_no_service_account_token():
 
 
 def test_startup_probe_matches_the_annotated_budget():
-    spec = specfile.parse("{memory: {limit: 8Gi}, storage: {size: 20Gi}}", source="sturdis.yaml")
+    spec = parse("{memory: {limit: 8Gi}, storage: {size: 20Gi}}", source="sturdis.yaml")
     workload = objects.deployment(spec)["statefulset.yaml"]
     budget = workload["metadata"]["annotations"]["sturdis/startup-budget"]
     assert budget == "max(60 s, 8 x maxmemory 5153960755 B / 50000000 B/s) = 825 s"
@@ -180,7 +181,7 @@ def test_manifests_reference_a_secret_key_per_user_and_no_password():
 
 def test_exporter_counts_the_queues_that_are_watched():
     def scripts(text: str) -> list[str]:
-        spec = specfile.parse(text, source="sturdis.yaml")
+        spec = parse(text, source="sturdis.yaml")
         exporter = get_container(spec, "redis-exporter")
         assert "volumeMounts" in exporter
         env = {variable["name"]: variable.get("value", "") for variable in exporter["env"]}
@@ -196,7 +197,7 @@ def test_exporter_counts_the_queues_that_are_watched():
 
 def test_scanner_exemptions_are_dropped_when_the_config_fixes_them():
     def left_out(text: str) -> set[str]:
-        spec = specfile.parse(text, source="sturdis.yaml")
+        spec = parse(text, source="sturdis.yaml")
         annotations = objects.deployment(spec)["statefulset.yaml"]["metadata"]["annotations"]
         return {
             value.split("=")[0] for key, value in annotations.items() if key.startswith("checkov")
@@ -239,10 +240,10 @@ def test_exporter_leaks_no_password_or_value():
 
 
 def test_shared_namespace_is_unchanged():
-    manifests = objects.deployment(specfile.parse("namespace: default", source="sturdis.yaml"))
+    manifests = objects.deployment(parse("namespace: default", source="sturdis.yaml"))
     assert "namespace.yaml" not in manifests
     with pytest.raises(SpecError, match="1 problem"):
-        specfile.parse("namespace: kube-system", source="sturdis.yaml")
+        parse("namespace: kube-system", source="sturdis.yaml")
 
 
 def test_claim_template_causes_no_argo_cd_drift():

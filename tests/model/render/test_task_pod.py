@@ -16,7 +16,7 @@ from sturdis.data.restore.in_cluster import get_startup_failure
 from sturdis.errors import SpecError, UsageError
 from sturdis.model.commands import Commands
 from sturdis.model.render import objects, task_pod
-from sturdis.model.spec import file as specfile
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 
@@ -29,7 +29,7 @@ OF_A_ROLE = "serviceAccount: backup, region: eu-west-1, endpoint: 'https://s3.co
 
 def render_manifests(keys="secret: bucket", more=""):
     text = f"archive: {{store: '{STORE}', {keys}}}\ntools: {{image: 'sturdis:1'}}\n{more}"
-    return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
+    return objects.deployment(parse(text, source="sturdis.yaml"))
 
 
 def test_backup_process_and_task_get_service_account_and_only_the_ca_certificate():

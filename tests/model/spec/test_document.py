@@ -9,8 +9,8 @@ from sturdis.drill import scenario, scenario_files
 from sturdis.drill.cluster import hooks
 from sturdis.errors import DrillError, FormatError, SpecError
 from sturdis.model import spec as specs
-from sturdis.model.spec import file as specfile
 from sturdis.model.spec import load, schema
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 
@@ -87,7 +87,7 @@ def test_reports_paste_artifacts_with_line_number(head, why, read):
 
 def test_quoted_number_gets_a_hint():
     with pytest.raises(SpecError) as exc_info:
-        specfile.parse("monitoring: {exporter: {port: '9121'}}", source="x.yaml")
+        parse("monitoring: {exporter: {port: '9121'}}", source="x.yaml")
     assert exc_info.value.why.endswith("remove the quotes")
 
 
@@ -100,7 +100,7 @@ def test_editors_accept_the_version_and_durations():
     ("keep", "passed_on"), [("30d", "30d"), ("2w", "14d"), ("2 days", "2d"), ("36h", "129600s")]
 )
 def test_spec_takes_durations(keep, passed_on):
-    spec = specfile.parse(f"archive: {{keep: {keep}, maxLoss: 1m30s}}", source="x.yaml")
+    spec = parse(f"archive: {{keep: {keep}, maxLoss: 1m30s}}", source="x.yaml")
     assert specs.format_backup_retention(spec) == passed_on
     assert specs.max_loss_seconds(spec) == 90
 
@@ -117,7 +117,7 @@ def test_spec_takes_durations(keep, passed_on):
 )
 def test_rejects_invalid_spec_duration_with_its_cause(written, why):
     with pytest.raises(SpecError) as exc_info:
-        specfile.parse(f"archive: {{{written}}}", source="x.yaml")
+        parse(f"archive: {{{written}}}", source="x.yaml")
     assert why in exc_info.value.why
 
 

@@ -12,6 +12,7 @@ from sturdis.model.spec import file as specfile
 from sturdis.model.spec import show
 from sturdis.model.spec.file import SpecFile
 from tests.support.spec_problems import get_validation_errors
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 
@@ -216,7 +217,7 @@ def test_unknown_environment_lists_the_known_ones():
     assert exc_info.value.why == "it defines stage, prod"
     assert exc_info.value.do == "if you meant prod, pass --env prod"
     with pytest.raises(UsageError, match="does not define the environment"):
-        specfile.parse("environments: {}", source="x.yaml", environment="prod")
+        parse("environments: {}", source="x.yaml", environment="prod")
 
 
 def test_output_shows_the_origin_of_each_value():

@@ -8,6 +8,7 @@ from sturdis.model import spec as specs
 from sturdis.model.spec import Memory, Spec, Storage, file, rules
 from sturdis.text import units
 from tests.support.spec_problems import get_validation_errors
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 
@@ -173,8 +174,8 @@ def test_rejects_password_in_an_address_without_printing_it():
     assert "hunter2" not in get_validation_errors(
         "gitops: {repoURL: 'https://me:hunter2 @example.org/x.git'}"
     )
-    assert file.parse("gitops: {repoURL: 'git@example.org:x.git'}", source="x.yaml")
-    assert file.parse("gitops: {repoURL: 'ssh://git@example.org:22/x'}", source="x.yaml")
+    assert parse("gitops: {repoURL: 'git@example.org:x.git'}", source="x.yaml")
+    assert parse("gitops: {repoURL: 'ssh://git@example.org:22/x'}", source="x.yaml")
 
 
 @pytest.mark.parametrize("written", ["Hunter2!", "[Hunter2!]", "12341234"])
@@ -197,13 +198,13 @@ def test_rejects_password_as_secret_name_without_printing_it(written):
     ],
 )
 def test_accepts_pinned_image(image):
-    spec = file.parse(f"engine: {{image: '{image}'}}", source="x.yaml")
+    spec = parse(f"engine: {{image: '{image}'}}", source="x.yaml")
     assert specs.engine_image(spec) == image
 
 
 def test_image_follows_the_kind_of_engine():
     assert specs.engine_image(Spec()) == "redis:8.2.10"
-    valkey = file.parse("engine: {kind: valkey}", source="x.yaml")
+    valkey = parse("engine: {kind: valkey}", source="x.yaml")
     assert specs.engine_image(valkey) == "valkey/valkey:9.1.2"
 
 

@@ -5,15 +5,16 @@ from hypothesis import strategies as st
 
 from sturdis.errors import SpecError
 from sturdis.model import spec as specs
-from sturdis.model.spec import Spec, file
+from sturdis.model.spec import Spec
 from tests.support.spec_problems import get_validation_errors
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "---\n", "memory: {}\n"])
 def test_empty_spec_gives_the_defaults(text):
-    assert file.parse(text, source="x.yaml") == Spec()
+    assert parse(text, source="x.yaml") == Spec()
 
 
 def test_defaults_match_the_reference_deployment():
@@ -32,7 +33,7 @@ memory: {limit: 2Gi, maxmemory: 1Gi}
 persistence: {fsync: always}
 monitoring: {exporter: {port: 9122}}
 """
-    spec = file.parse(text, source="x.yaml")
+    spec = parse(text, source="x.yaml")
     assert spec.name == "queues"
     assert spec.persistence.fsync == "always"
     assert specs.memory_limit(spec) == 2 << 30
@@ -115,7 +116,7 @@ def test_rejects_invalid_values_with_an_explanation(text, expected):
 @given(st.text(alphabet=st.sampled_from("abnmeory:{}[]&*!|>-?,#'\"% \n\t019.~<=é"), max_size=60))
 def test_any_input_parses_or_reports_errors_with_line_numbers(text):
     try:
-        spec = file.parse(text, source="x.yaml")
+        spec = parse(text, source="x.yaml")
     except SpecError as refusal:
         assert all(line.startswith("line ") for line in refusal.why.splitlines())  # noqa: PT017
     else:

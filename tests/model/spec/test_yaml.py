@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from sturdis.errors import SpecError
 from sturdis.model.spec import file as specfile
 from tests.support.spec_problems import get_validation_errors
+from tests.support.spec_text import parse
 
 pytestmark = pytest.mark.pure
 
@@ -121,7 +122,7 @@ def test_reports_yaml_pitfalls_with_line_number(text, expected):
 
 
 def test_first_key_excludes_the_byte_order_mark():
-    assert specfile.parse("\ufeffname: a\n", source="x.yaml").name == "a"
+    assert parse("\ufeffname: a\n", source="x.yaml").name == "a"
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import io
 from contextlib import redirect_stderr, redirect_stdout
 from functools import partial
 
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.local.clock import now_ms
 from sturdis.cli import main
 from sturdis.errors import SturdisError
@@ -205,7 +206,7 @@ def compare_pause(copies):
 def restore_file(copies):
     if copies.file.exists():
         result = restore.restore(
-            copies.ours, copies.file, restore.read_summary(copies.file), lambda _count: None
+            copies.ours, copies.file, read_summary(copies.file), lambda _count: None
         )
         copies.counts["jobs restored"] += result.back
         copies.counts["fixes undone"] += result.undone

@@ -12,12 +12,9 @@ from msgspec import Meta, Struct
 
 from sturdis.model import formats
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.keys import RESERVED_SUFFIXES, STATES
-from sturdis.model.bullmq.layout import KeyRole
+from sturdis.model.bullmq.keys import RESERVED_SUFFIXES, STATES, KeyRole
 from sturdis.model.bullmq.queues import FINISHED_STATES
-from sturdis.model.bullmq.text import parse_number
-from sturdis.model.bullmq.text import to_bytes as to_bytes  # noqa: PLC0414  part of the format
-from sturdis.model.bullmq.text import to_text as to_text  # noqa: PLC0414  part of the format
+from sturdis.model.bullmq.text import parse_number, to_bytes
 
 FULL_EXPORT_FORMAT = 2
 """Format version for lines that a version 1 reader would restore incorrectly.

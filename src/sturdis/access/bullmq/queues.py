@@ -22,7 +22,7 @@ from sturdis.access.redis.client import (
 from sturdis.access.redis.fallbacks import key_sizes
 from sturdis.access.redis.keyspace import list_databases, using_database
 from sturdis.model.bullmq import layout, queues
-from sturdis.model.bullmq.keys import JOB_FIELDS, STATES, common_prefix
+from sturdis.model.bullmq.keys import JOB_FIELDS, STATES, KeyRole, common_prefix
 from sturdis.model.bullmq.queues import (
     WORKER_BLOCKING_COMMANDS,
     Queue,
@@ -347,7 +347,7 @@ def read_jobs(conn: Connection, names: Sequence[Queue]) -> list[JobIds]:
     for keys in scan_batches(conn, "MATCH", f"{_escape_glob(prefix)}*", "TYPE", "hash"):
         ambiguous = []
         for name, suffix in filter(None, map(owners.locate, keys)):
-            if layout.classify(suffix).role is layout.KeyRole.JOB:
+            if layout.classify(suffix).role is KeyRole.JOB:
                 hashes[name].add(suffix)
             else:  # only its fields distinguish a job from a scheduler or a parent's results
                 ambiguous.append((name, suffix))

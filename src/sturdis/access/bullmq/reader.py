@@ -25,8 +25,7 @@ from sturdis.access.redis.client import (
 )
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.layout import RedisType
+from sturdis.model.bullmq.keys import PART_TYPES, STATES, RedisType
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Command, ErrorReply, Reply, as_array, as_byte_strings, as_int
@@ -47,7 +46,7 @@ PAGES_PER_PIPELINE = 25
 
 MAX_READ_RETRIES = 4
 
-EXTRA_KEY_SUFFIXES = {name: b":" + name.encode() for name in layout.PART_TYPES}
+EXTRA_KEY_SUFFIXES = {name: b":" + name.encode() for name in PART_TYPES}
 """The suffixes of a job's extra keys: its logs, and a flow parent's child records."""
 
 DEDUPLICATION = "deduplication"
@@ -399,7 +398,7 @@ def _add_parts(conn: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) ->
         )
         owners: dict[str, list[DecodedJob]] = {name: [] for name in names}
         for (name, job), kind in zip(candidates, kinds, strict=True):
-            if kind == layout.PART_TYPES[name].encode():
+            if kind == PART_TYPES[name].encode():
                 owners[name].append(job)
         for name, jobs in owners.items():
             _add_part(conn, name, jobs)
@@ -412,7 +411,7 @@ def _add_parts(conn: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) ->
 
 
 def _add_part(conn: RedisConnection, name: str, jobs: Sequence[DecodedJob]) -> None:
-    kind = layout.PART_TYPES[name]
+    kind = PART_TYPES[name]
     contents = read_keys(conn, kind, [job.key + EXTRA_KEY_SUFFIXES[name] for job in jobs])
     for job, values in zip(jobs, contents, strict=True):
         # A hash with `opts` is another job, whose id happens to end in this suffix.

@@ -26,12 +26,12 @@ from sturdis.access.bullmq.export_format import (
     SchedulerLine,
     UnchangedJobsLine,
     get_priority,
-    to_bytes,
 )
 from sturdis.access.bullmq.gzipped import open_decompressed
 from sturdis.errors import UsageError
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import DEFAULT_COMMANDS
 
 _L = TypeVar("_L")

@@ -4,9 +4,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from sturdis.access.connect import login
-from sturdis.access.connect.server import ConnectedServer, connect_resolved, locate, open_server
-from sturdis.model.address import Address
-from sturdis.model.commands import Commands
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.connect.server import connect_resolved, locate, open_server
 from sturdis.model.replies import Reply
 from sturdis.model.spec import Spec
 from sturdis.model.target import MUTATING_COMMANDS, ClusterRequest, TargetRequest
@@ -78,21 +77,6 @@ def call(
         server.link(server.address.with_db(db), reply_seconds=None) as conn,
     ):
         return conn.call(*words)
-
-
-@contextmanager
-def connect_legacy(
-    target: TargetRequest | ClusterRequest | str | None, spec: Spec | None
-) -> Iterator[tuple[Address, str, Commands]]:
-    """Connect and yield the backward-compatible (address, name, `Commands`) tuple.
-
-    REDIS_URL is the fallback target, unless the command changes data.
-
-    Raises:
-        SturdisError: Same as `open_server`.
-    """
-    with open_server(target, spec, redis_url=_can_use_redis_url(target)) as server:
-        yield server.address, server.name, server.commands
 
 
 def _can_use_redis_url(target: TargetRequest | ClusterRequest | str | None) -> bool:

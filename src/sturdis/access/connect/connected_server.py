@@ -1,8 +1,8 @@
 """Describes an authenticated server: its kind, addresses and supported operations."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from sturdis.access.redis.client import REPLY_TIMEOUT_SECONDS, RedisConnection
 from sturdis.access.redis.cluster import ClusterLink
@@ -53,10 +53,6 @@ class ConnectedServer:
     """Whether a sentinel reported this server as the master. It may have just been demoted."""
     foreign_sentinels: tuple[Address, ...] = ()
     """Addresses in `sentinels` that lead to another group, as they can through a tunnel."""
-
-    def __iter__(self) -> Iterator[Any]:
-        """Unpack as (address, name, commands) for compatibility with `verify.run.reach`."""
-        return iter((self.address, self.name, self.commands))
 
     def without_db(self) -> "ConnectedServer":
         """Return a copy that is not restricted to a single database."""

@@ -30,8 +30,6 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-__all__ = ["ConnectedServer", "at_address", "connect_resolved", "locate", "open_server"]
-
 
 def locate(
     target: TargetRequest | str | None, *, reads_only: bool = False, redis_url: bool = False

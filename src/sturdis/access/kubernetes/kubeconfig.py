@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import yaml
@@ -24,9 +24,6 @@ from sturdis.errors import ClusterError
 from sturdis.model.commands import shell_command
 from sturdis.text.env_values import read_variable, unwrap
 from sturdis.text.logs import Logger
-
-if TYPE_CHECKING:
-    from lightkube.config.kubeconfig import SingleConfig
 
 logger = Logger(__name__)
 
@@ -81,30 +78,6 @@ def load(context: str | None) -> KubeContext:
         )
     logger.debug("kubeconfig: %s, context %s, server %s", _configured_path(), name, cluster.server)
     return KubeContext(name, cluster, user, context_entry.namespace)
-
-
-def load_lightkube_config(context: str | None) -> "SingleConfig":
-    """Convert a kubeconfig context to a lightkube client configuration.
-
-    Raises:
-        ClusterError: `load` fails, or the context has a key that lightkube ignores.
-    """
-    from lightkube.config import models
-    from lightkube.config.kubeconfig import SingleConfig
-
-    selection = load(context)
-    cluster, user = msgspec.to_builtins((selection.cluster, selection.user))
-    if ignored := {"as", "proxy-url", "tls-server-name"} & {*cluster, *user}:
-        raise kubeconfig_error(f"lightkube does not support {', '.join(sorted(ignored))}")
-    if "exec" in user:  # lightkube lacks v1, whose output is the same
-        user["exec"]["apiVersion"] = re.sub("/v1$", "/v1beta1", user["exec"]["apiVersion"])
-        user["exec"]["env"] = [{"value": ""} | item for item in user["exec"].get("env", ())]
-    return SingleConfig(
-        selection.name,
-        models.Context(selection.name, namespace=selection.namespace),
-        msgspec.convert(cluster, models.Cluster),
-        msgspec.convert(user, models.User),
-    )
 
 
 def read_file(key: str, path: str) -> bytes:

@@ -214,13 +214,6 @@ def _get_parent_pid(pid: int) -> int:
     return int(fields[1]) if fields else 0
 
 
-def get_process_uid(pid: int) -> int | None:
-    """Return the UID of a process, or None if it has exited."""
-    with contextlib.suppress(OSError):
-        return (PROC_DIR / str(pid)).stat().st_uid
-    return None
-
-
 def _is_server(pid: int) -> bool:
     """Check whether a process is a data server, based on its name or threads."""
     if SENTINEL_CMDLINE_PATTERN.search(_read(pid, "cmdline")):

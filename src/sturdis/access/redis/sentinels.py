@@ -4,8 +4,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from msgspec import structs
-
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.reconnecting import ReconnectingConnection
@@ -15,7 +13,6 @@ from sturdis.model.address import Address, Sentinels
 from sturdis.model.aof import election
 from sturdis.model.facts import ReplicaView, SentinelFacts, SentinelView, Unavailable
 from sturdis.model.replies import Reply
-from sturdis.model.target import ResolvedTarget
 
 SENTINEL_TIMEOUT_SECONDS = 2.0
 """Timeout for a sentinel's reply."""
@@ -32,13 +29,6 @@ class SentinelConnections:
         """Return the master's host and port, or None if no sentinel responds."""
         views = (query_master(partial(_try_command, conn), self._name) for conn in self._conns)
         return get_host_and_port(choose_master(views))
-
-    def has_quorum(self) -> bool:
-        """Return whether every sentinel reports a quorum for failover (CKQUORUM)."""
-        command = ("SENTINEL", "CKQUORUM", self._name)
-        return all(
-            replies.as_text(_try_command(conn, *command)).startswith("OK") for conn in self._conns
-        )
 
     def close(self) -> None:
         """Close the connections."""
@@ -82,36 +72,6 @@ def get_reported_master(views: Iterable[SentinelView]) -> str | None:
     return election.pick_reported_master(
         [(view.epoch, view.master) for view in views if view.master]
     )
-
-
-def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
-    """Resolve a sentinel target to its master and all sentinels that monitor it.
-
-    Other targets are returned unchanged, as is a sentinel that does not monitor exactly one master.
-
-    Raises:
-        TargetError: No Redis server responds at the address.
-        AccessError: The server rejects the credentials.
-    """
-    if found.running and found.address.points_to(found.running.at.host, found.running.at.port):
-        return found, found.running.at.sentinels
-    with RedisConnection(
-        client.resolve_credentials(found.address), life_seconds=client.MAX_CONNECTION_SECONDS
-    ) as conn:
-        if not is_sentinel(client.info(conn)):
-            return found, None
-        masters = conn.call("SENTINEL", "MASTERS")
-        if not isinstance(masters, tuple) or len(masters) != 1:
-            return found, None
-        (master,) = map(parse_fields, masters)
-        master = query_master(conn.call, master["name"]) or master
-        peer_replies = conn.call("SENTINEL", "SENTINELS", master["name"])
-    peers = map(_parse_address, map(parse_fields, replies.as_array(peer_replies)))
-    sentinels = Sentinels(master["name"], (found.address.without_login(), *peers))
-    master_address = _parse_address(master)
-    address = replace(found.address, host=master_address.host, port=master_address.port)
-    commands = replace(found.commands, address=str(address))
-    return structs.replace(found, address=address, commands=commands), sentinels
 
 
 def is_sentinel(info: Mapping[str, str] | Unavailable) -> bool:

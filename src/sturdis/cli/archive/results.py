@@ -10,8 +10,9 @@ from sturdis.access.connect.server import at_address
 from sturdis.cli.archive import encryption as archive_encryption
 from sturdis.cli.archive import loss_screen, status_screen
 from sturdis.cli.shared import progress, screen
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copy_progress, spinner
+from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.cli.shared.terminal import colorize, is_terminal, strip_styles
 from sturdis.data.archive import restores
 from sturdis.data.archive.advice import BackupCommandBuilder

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from sturdis.access import system
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import rerun, screen
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import announce_server
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.model.bullmq.text import escape_unprintable

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.ignore import collect_ignore_rules
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import UsageError
 from sturdis.model.commands import DEFAULT_COMMANDS

@@ -14,6 +14,7 @@ from sturdis.cli.doctor import server_fixes
 from sturdis.cli.shared import backup_env
 from sturdis.cli.shared.expect import collect_queue_rules, expect_option, warn_about_typos
 from sturdis.cli.shared.ignore import collect_ignore_rules, ignore_option, warn_about_unused_rules
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.options import (
     ClusterOptions,
     ConnectionOptions,
@@ -28,7 +29,6 @@ from sturdis.cli.shared.options import (
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
 from sturdis.model.commands import DEFAULT_COMMANDS

@@ -6,8 +6,8 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from sturdis.cli.doctor import plans
+from sturdis.cli.shared import live, progress, rerun, screen
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import progress, rerun, screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import announce_server
 from sturdis.errors import CHECK_FAILED, OK
@@ -82,7 +82,7 @@ class FixSession(ExitStack):
         """The log entry for the plan in progress."""
         self._steps: list[str] = []
         self._is_announced = False
-        self.callback(progress.clear)
+        self.callback(live.clear)
 
     @property
     def origin(self) -> str:

@@ -4,18 +4,18 @@ import math
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct, structs
 
-from sturdis.access.connect.server import ConnectedServer, at_address
+from sturdis.access.connect.server import at_address
 from sturdis.access.redis import client
 from sturdis.cli.archive.run import THRIFTY_FLUSH_SECONDS
 from sturdis.cli.protect.backup import describe_error
 from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
 from sturdis.cli.shared import progress
 from sturdis.cli.shared.output import Output
-from sturdis.data.archive import cost, preflight, restore_memory
+from sturdis.data.archive import cost, preflight
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.ownership import admission, observing, records
 from sturdis.data.archive.restorability import RestoreForecast
@@ -38,14 +38,14 @@ from sturdis.model import servers
 from sturdis.model.provisional import CONFIRMATION_HINT, PROVISIONAL_REASON
 from sturdis.text.units import capitalize, format_list, pluralize
 
+if TYPE_CHECKING:
+    from sturdis.access.connect.connected_server import ConnectedServer
+
 Status = Literal["ok", "off", "warn", "unknown", "fail"]
 
 MODE_NAMES = {"stream": "replication mode", "exports": "export mode"}
 
 MAX_TITLES_SHOWN = 5
-
-BACKUP_PROCESS_BYTES = restore_memory.BACKUP_PROCESS_BYTES
-"""The memory of the backup process, which does not run during the check."""
 
 
 class PartResult(Struct, frozen=True):

@@ -4,15 +4,13 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from sturdis import errors
-from sturdis.cli.shared import progress, screen
+from sturdis.cli.shared import live, progress, screen
 from sturdis.cli.shared.output import Output
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from sturdis.model.bullmq.coverage import SearchCoverage
-
-LOG_INTERVAL_SECONDS = progress.LOG_INTERVAL_SECONDS
 
 
 @contextmanager
@@ -21,7 +19,7 @@ def step_progress(
 ) -> "Iterator[Callable[[str], None]]":
     """Yield a callback that shows the current step on stderr, or clears it if given ""."""
     with progress.track_task(output, doing) as show:
-        yield lambda step: show(step) if step else progress.clear()
+        yield lambda step: show(step) if step else live.clear()
 
 
 @contextmanager
@@ -34,7 +32,7 @@ def search_progress(output: Output, doing: str) -> "Iterator[Callable[[SearchCov
             if coverage.keys_searched < coverage.keys:
                 show(doing, coverage.keys_searched, coverage.keys, "keys")
             else:
-                progress.clear()
+                live.clear()
 
         yield show_scan
 

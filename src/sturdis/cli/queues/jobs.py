@@ -23,9 +23,6 @@ from sturdis.cli.queues.changes import (
 from sturdis.cli.queues.coverage import exit_code_for_read, format_gaps, search_progress
 from sturdis.cli.queues.job_filters import SearchOptions, ids_argument, search_options
 from sturdis.cli.queues.job_plans import (
-    ACTION_PAST_TENSE,
-    MAX_REASONS_SHOWN,
-    REMOVABLE_STATES,
     STATES,
     STATES_BY_ACTION,
     format_plan,
@@ -52,16 +49,6 @@ if TYPE_CHECKING:
     from sturdis.queues.changes import Action
     from sturdis.queues.find import JobMatch, JobSearch, UnevaluatedJobs
 
-__all__ = [
-    "ACTION_PAST_TENSE",
-    "MAX_REASONS_SHOWN",
-    "REMOVABLE_STATES",
-    "STATES",
-    "find",
-    "promote",
-    "remove",
-    "retry",
-]
 
 DEFAULT_LIMIT = 100
 """The default `--limit` for `find`."""

@@ -19,10 +19,6 @@ if TYPE_CHECKING:
     from sturdis.model.commands import Commands
     from sturdis.queues.check.run import QueueCheckReport
 
-# Deprecated sampling limits for `queues.memory.measure`.
-SAMPLED = 2_000
-MEASURED = 200
-SEARCH_SECONDS = 10.0
 
 SCAN_TIMEOUT_SECONDS = 20.0
 """Scan time limit, unless `--all` is given."""
@@ -52,17 +48,18 @@ def memory(
     """
     from sturdis.access.redis.masters import Masters
     from sturdis.queues import memory as measuring
-    from sturdis.queues.check import run as check
+    from sturdis.queues.check import run as checking
+    from sturdis.queues.check.database import CheckBudget
 
-    budget = check.CheckBudget() if reads_all else check.CheckBudget(SCAN_TIMEOUT_SECONDS)
+    budget = CheckBudget() if reads_all else CheckBudget(SCAN_TIMEOUT_SECONDS)
     with server_options.open_connection(output, target, "queues memory", reads_only=True) as (
         conn,
         name,
         commands,
     ):
         with step_progress(output, "Measuring memory") as progress:
-            report = check.check(conn, budget, measure=True, progress=progress)
-        if not check.can_measure_memory(conn):
+            report = checking.check(conn, budget, measure=True, progress=progress)
+        if not checking.can_measure_memory(conn):
             output.warning(
                 "the server rejected MEMORY USAGE, so sizes are estimated from the contents of "
                 "the keys"

@@ -7,9 +7,9 @@ import click
 
 from sturdis.cli.queues.options import ServerOptions, add_server_options, bullmq_version_option
 from sturdis.cli.shared import rerun
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import CHECK_FAILED, UsageError
 from sturdis.model.bullmq.text import escape_unprintable

@@ -19,8 +19,8 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.queues.changes import log_change
 from sturdis.cli.restore.counts import WAS_ACTIVE, RestoreJobCounts
+from sturdis.cli.shared import live, progress, rerun, screen
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import progress, rerun, screen
 from sturdis.cli.shared.output import Output
 from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED
@@ -134,7 +134,7 @@ def perform_restore(
     with (
         server.link() as conn,
         scripts.translate_redis_errors(conn, denied_message),
-        progress.spinner("Comparing the jobs with the server"),
+        live.spinner("Comparing the jobs with the server"),
     ):
         plan = planning.plan_restore(conn, path, saved, options)
     plan_output = screen.join_sections(

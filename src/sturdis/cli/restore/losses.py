@@ -13,8 +13,8 @@ from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.restore.queues import by_loss
 from sturdis.data.restore.queues.offer import RestoreOffer
 from sturdis.errors import SturdisError
-from sturdis.model.address import redact_passwords
 from sturdis.text import units
+from sturdis.text.redaction import redact_passwords
 
 MAX_AUTO_SELECTED_LOSSES = 5
 """Maximum number of confirmed losses to offer one by one without a selection prompt."""

@@ -16,6 +16,7 @@ from sturdis.cli.restore.restore_options import RestoreOptions
 from sturdis.cli.restore.result import RestoreCommandResult
 from sturdis.cli.shared import backup_env, in_cluster, rerun, screen
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.options import (
     connection_options,
     dry_run_option,
@@ -26,7 +27,7 @@ from sturdis.cli.shared.options import (
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copy_progress, spinner
+from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.cli.shared.targets import (
     TargetCommand,
     announce_server,

@@ -13,8 +13,8 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.archive import outdated_screen
 from sturdis.cli.restore.restore_options import RestoreOptions
 from sturdis.cli.shared import rerun, screen
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.output import Output, confirm
-from sturdis.cli.shared.progress import spinner
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.after_restores import summarize_restarts
 from sturdis.data.archive.interface import Backup

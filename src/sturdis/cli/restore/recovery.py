@@ -17,8 +17,9 @@ from sturdis.cli.restore.losses import LossListView
 from sturdis.cli.restore.restore_options import RestoreOptions
 from sturdis.cli.restore.result import LossResults, RestoreCommandResult, RestoredQueueCheck
 from sturdis.cli.shared import rerun, screen
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.output import CancelledError, Output
-from sturdis.cli.shared.progress import show_copy_progress, spinner
+from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.data.archive import blocked
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.interface import BackupStatus, OpenLoss

@@ -81,7 +81,7 @@ def _run_in_pod(
     ctx: click.Context, where: ClusterOptions, spec_file: Path | None, environment: str | None
 ) -> int:
     from sturdis.access.kubernetes.api import connect
-    from sturdis.cli.shared.progress import spinner
+    from sturdis.cli.shared.live import spinner
     from sturdis.data.restore import in_cluster
     from sturdis.model.spec.load import load_spec
     from sturdis.model.target import ClusterRequest

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 Command = Callable[..., Any]
 
-SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 if TYPE_CHECKING:
     _FloatParamType = click.ParamType[float]

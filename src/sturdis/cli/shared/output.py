@@ -12,7 +12,7 @@ import click
 from sturdis.access import system
 from sturdis.cli.shared import live, screen, terminal
 from sturdis.errors import OutputError, SturdisError, UsageError
-from sturdis.model.address import redact_passwords
+from sturdis.text.redaction import redact_passwords
 from sturdis.text.units import capitalize, escape_controls
 
 

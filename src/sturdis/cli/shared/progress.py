@@ -19,16 +19,6 @@ if TYPE_CHECKING:
     from sturdis.access.kubernetes.progress import RolloutProgress
     from sturdis.model.aof.copying import CopyProgress
 
-__all__ = [
-    "KubernetesProgress",
-    "ProgressCallback",
-    "StageProgress",
-    "clear",
-    "show",
-    "show_copy_progress",
-    "spinner",
-    "track_task",
-]
 
 LOG_INTERVAL_SECONDS = 10.0
 """Interval between progress lines when stderr is not a terminal."""
@@ -89,8 +79,6 @@ class StageProgress:
 
     output: Output
     stage: str = ""
-    line: object = None
-    """Unused. Kept for backward compatibility of the constructor."""
 
     def show(self, stage: str) -> None:
         """Show the current stage."""
@@ -113,8 +101,6 @@ class KubernetesProgress:
     output: Output
     warned: set[str] = field(default_factory=set)
     stage: str = ""
-    line: object = None
-    """Unused. Kept for backward compatibility of the constructor."""
 
     def show(self, now: "RolloutProgress") -> None:
         """Show the current stage and any new problems."""

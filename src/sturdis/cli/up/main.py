@@ -10,9 +10,10 @@ from click.core import ParameterSource
 
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.help import SturdisCommand
+from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.options import AGE, json_option, key_option, spec_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copy_progress, spinner
+from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.errors import OK, PortError, UsageError
 from sturdis.model.commands import DEFAULT_COMMANDS
 

@@ -113,7 +113,7 @@ class _LoadingProgress:
 
     def finish(self) -> None:
         self._last_printed_percent = 0
-        progress.clear()
+        live.clear()
 
 
 def _format_notice_lines(notice: Notice) -> Iterator[str]:

@@ -17,8 +17,10 @@ from sturdis.deploy.up.request import UpRequest
 from sturdis.deploy.up.supervisor import Notice, ServerReady
 from sturdis.errors import SturdisError
 from sturdis.health.watch.page.server import DashboardServer
-from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.health.watch.state import get_local_server_name
+from sturdis.health.watch.view import WatchView
 from sturdis.model.commands import Commands
 from sturdis.model.target import LocalServerInfo, TargetRequest
 from sturdis.text import units

@@ -47,7 +47,8 @@ def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
     Raises:
         SturdisError: Same as `queues.check.run.check`.
     """
-    from sturdis.queues.check.run import CheckBudget, open_check_session
+    from sturdis.queues.check.database import CheckBudget
+    from sturdis.queues.check.run import open_check_session
 
     with Masters(conn) as masters:
         names = [queue for queue in queues if _has_parents_or_schedulers(masters, queue)]

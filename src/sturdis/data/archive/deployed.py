@@ -11,7 +11,7 @@ from sturdis.access.kubernetes.api import Cluster
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
-from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
+from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.losses import format_alternatives, restore_command
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.stream.backup import as_loss
@@ -21,20 +21,9 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import POD, Manifest, Ref
 from sturdis.model.render import archive, task_pod
-from sturdis.text import units
 
 STATUS_TIMEOUT_SECONDS = 90.0
 """Timeout for `archive status`, which may wait a minute for a write."""
-
-
-_LEGACY_CAUSE_PHRASES = {
-    "restart": "the server came back, it",
-    "flushall": "a FLUSHALL, the server",
-    "flushdb": "a FLUSHDB, the server",
-    "obliterate": "an obliterate, the server",
-    "drain": "a drain, the server",
-    "del": "a DEL or an eviction, the server",
-}
 
 
 class _ErrorPayload(Struct):
@@ -47,7 +36,6 @@ class _StatusResponse(Struct):
 
     error: _ErrorPayload | None = None
     proof: RestoreTestResult | None = None
-    problems: tuple[str, ...] = ()
     faults: tuple[BackupFault, ...] | None = None
     losses: tuple[DetectedLoss, ...] = ()
     notes: tuple[str, ...] = ()
@@ -82,17 +70,14 @@ def parse_status(content: bytes, advice: BackupCommandBuilder) -> BackupStatus |
         return Unavailable("`archive status` in the backup pod returned output that cannot be read")
     if response.error:
         return Unavailable(f"{response.error.what}: {response.error.why}")
-    faults = response.faults
-    if faults is None:  # older images report only messages, which include the losses
-        loss_prefixes = tuple(map(_legacy_loss_prefix, response.losses))
-        messages = (
-            problem for problem in response.problems if not problem.startswith(loss_prefixes)
+    if response.faults is None:
+        return Unavailable(
+            "the backup pod runs an older version of Sturdis. Update tools.image and deploy it"
         )
-        faults = tuple(BackupFault("unknown", message) for message in messages)
     return BackupStatus(
         summary=(),
         proof=response.proof,
-        faults=faults,
+        faults=response.faults,
         losses=[
             _adapt_loss_for_cluster(as_loss(shrinkage, advice), advice)
             for shrinkage in response.losses
@@ -105,20 +90,6 @@ def parse_status(content: bytes, advice: BackupCommandBuilder) -> BackupStatus |
         advice=advice,
         values={},
     )
-
-
-def _legacy_loss_prefix(loss: DetectedLoss) -> str:
-    """Return the message prefix used for a loss by images that do not report `faults`."""
-    when = format_time_ms(loss.time_ms)
-    if not loss.held_chain:
-        return (
-            f"the server came back with {loss.keys_after} keys, and the archive holds "
-            f"{loss.keys_before} at {when}"
-        )
-    count = sum(missing.jobs for missing in loss.queues)
-    names = units.format_list([missing.name.short_name for missing in loss.queues], 5)
-    jobs = f"{units.pluralize(count, 'job')} of {names}, which the archive holds at {when}"
-    return f"since {_LEGACY_CAUSE_PHRASES[loss.cause]} lacks {jobs}"
 
 
 def _adapt_loss_for_cluster(loss: OpenLoss, advice: BackupCommandBuilder) -> OpenLoss:

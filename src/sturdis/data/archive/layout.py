@@ -412,16 +412,6 @@ class StreamSegment(Struct, frozen=True):
         return len(self.body) - (self.head.end - self.head.start)
 
 
-def split(name: str, content: bytes) -> Iterator[tuple[StreamSegmentHeader, bytes, bytes]]:
-    """Yield (header, body, raw bytes) for each segment in an object.
-
-    Raises:
-        ArchiveError: `archive.damaged`.
-    """
-    for line, head, body in split_stream(name, (content,)):
-        yield head, body, line + body
-
-
 def split_stream(
     name: str, chunks: Iterable[bytes]
 ) -> Iterator[tuple[bytes, StreamSegmentHeader, bytes]]:
@@ -489,10 +479,6 @@ class ChainEnd(Struct, frozen=True):
 
     offset: int
     sha256: str
-
-
-Link = ChainEnd
-"""Backward-compatible alias for `ChainEnd`."""
 
 
 def corruption_error(name: str, why: str) -> ArchiveError:

@@ -330,8 +330,6 @@ class QueueGapComparison(Struct, kw_only=True):
     """For a queue without events, the bounds on which jobs could have survived the restart."""
     lacks_newer_job: bool = False
     """Whether an unfinished job newer than all surviving jobs is missing (needs `cutoff`)."""
-    lacks_future_job: bool = False
-    """Whether a missing newer job was not yet due, and so cannot have run. It proves no loss."""
     loaded_ids: frozenset[bytes] = frozenset()
     """For a queue without events, the jobs that the server is known to have started with."""
     has_older_snapshot: bool = False

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import JobLine
-from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS as MAX_CLOCK_SKEW_MS  # noqa: PLC0414
+from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
 from sturdis.model import replies
 from sturdis.model.bullmq import identity
 

@@ -9,12 +9,12 @@ from threading import Event
 from msgspec import structs
 
 from sturdis.access.connect import failover
-from sturdis.access.connect.server import ConnectedServer, at_address
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.connect.server import at_address
 from sturdis.data.archive import lease, losses, segments
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.dataset_sampling import find_restore_obstacle
 from sturdis.data.archive.heartbeat import HeartbeatSender, send_heartbeats
-from sturdis.data.archive.log import LoggedCommand, log
 from sturdis.data.archive.notices import (
     AtomicCreateUnsupported,
     EncryptionEnabled,
@@ -22,26 +22,13 @@ from sturdis.data.archive.notices import (
     PruningScheduled,
     WaitingForLease,
 )
-from sturdis.data.archive.prune import DAY_MS, ExpiredObjects, prune, remove_expired
 from sturdis.data.archive.status import (
-    CLUSTER_HINT,
-    MAX_STORE_DELAY_SECONDS,
-    POLL_SECONDS,
-    StreamStatus,
-    status,
-    stored_offset,
     suggest_cluster_backup,
 )
 from sturdis.data.archive.stores import listing_cache, listings
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store, is_unused
 from sturdis.data.archive.stream import stale_snapshot
-from sturdis.data.archive.stream.inventory import (
-    ArchivedChain,
-    ChainVerification,
-    list_chains,
-    verify,
-)
 from sturdis.data.archive.stream.limits import add_limit_notices
 from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
@@ -56,30 +43,6 @@ from sturdis.data.archive.stream.writer.replicas import SourceSelector
 from sturdis.errors import ArchiveError
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
-
-__all__ = [
-    "CLUSTER_HINT",
-    "DAY_MS",
-    "MAX_STORE_DELAY_SECONDS",
-    "POLL_SECONDS",
-    "ArchivedChain",
-    "ChainVerification",
-    "ExpiredObjects",
-    "LoggedCommand",
-    "StreamStatus",
-    "accept",
-    "accept_losses",
-    "age_seconds",
-    "list_chains",
-    "log",
-    "prune",
-    "remove_expired",
-    "require_max_loss_settings",
-    "run",
-    "status",
-    "stored_offset",
-    "verify",
-]  # fmt: skip
 
 _STARTUP_NOTICES = (EncryptionEnabled, PruningScheduled, AtomicCreateUnsupported)
 
@@ -230,11 +193,6 @@ def _make_master_finder(server: ConnectedServer) -> Callable[[], Address]:
         return server.address
 
     return find_master
-
-
-def accept(address: str) -> DetectedLoss | None:
-    """Accept all losses like `accept_losses`, and return the latest one, if any."""
-    return next(reversed(accept_losses(address)), None)
 
 
 @listings.reusing_listings()

@@ -28,14 +28,14 @@ from sturdis.data.archive.stream import damage, limits, stale_snapshot
 from sturdis.data.archive.stream.inventory import ArchivedChain, describe
 from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.parsing import StreamError
 from sturdis.data.archive.stream.primary import (
-    USE_EXPORTS_HINT,
     PartialResync,
     ReplicationConnection,
     diagnose_master_link,
     suggest_export_mode,
 )
-from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer, StreamError
+from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer
 from sturdis.data.archive.stream.writer import replicas, stamps
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import replies
@@ -55,7 +55,6 @@ POLL_SECONDS = 0.2
 PING_BYTES = len(b"*1\r\n$4\r\nPING\r\n")
 
 _ALL_MASTERS_NOTE = "This backs up the queues of all masters"
-CLUSTER_HINT = f"{USE_EXPORTS_HINT}\n{_ALL_MASTERS_NOTE}"
 
 NO_ARCHIVER_MESSAGE = (
     "no backup process is connected to the server, so its writes are not backed up"
@@ -328,14 +327,6 @@ def _read_acked_offsets(conn: RedisConnection, *, everywhere: bool = False) -> l
     return [replies.get_int_field(archiver, "offset") for archiver in archivers]
 
 
-def stored_offset(info: Mapping[str, str]) -> int | None:
-    """Return the backup's acknowledged offset from INFO, or None if it is not connected."""
-    return max(
-        (replies.get_int_field(archiver, "offset") for archiver in replies.find_archivers(info)),
-        default=None,
-    )
-
-
 def wait_until_stored(conn: RedisConnection, offset: int, seconds: float) -> int | None:
     """Wait until a backup process on the server or its replicas acknowledges `offset`.
 
@@ -385,11 +376,6 @@ def belongs_to_server(chain: ArchivedChain, info: Mapping[str, str]) -> bool:
     promoted_at = replies.get_int_field(info, "second_repl_offset")
     is_previous = info.get("master_replid2", "").startswith(chain.history)
     return is_previous and _end_offset(chain) < promoted_at
-
-
-def check_missing_writes(server: Address, info: Mapping[str, str], chain: ArchivedChain) -> str:
-    """Explain why a chain may be missing writes up to the offset in `info`, or return ""."""
-    return _inspect_tail(server, info, chain)[0]
 
 
 def _inspect_tail(

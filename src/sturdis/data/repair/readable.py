@@ -21,7 +21,8 @@ from sturdis.data.shared.job_states import (
 )
 from sturdis.model.aof.resp import CommandArgs, Span
 from sturdis.model.rdb import databases, layouts, records
-from sturdis.model.rdb.records import Data, RdbRecord, RecordError
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.records import RdbRecord, RecordError
 
 
 class KeyState(Enum):

@@ -7,7 +7,6 @@ import os
 import pickle
 import sys
 import time
-import warnings
 from contextlib import suppress
 
 import msgspec
@@ -33,8 +32,6 @@ from sturdis.data.restore import restore_testing, snapshot
 from sturdis.errors import ServerError, SturdisError
 from sturdis.model.facts import Unavailable
 from sturdis.text import invocation
-
-MEMORY_MARGIN = restore_memory.MEMORY_MARGIN
 
 MAX_LISTING_AGE_SECONDS = merging.DELETE_DELAY_SECONDS / 6
 """How long the restore test's listing can be reused. Merged segments outlive this period."""
@@ -135,9 +132,7 @@ def _describe_shortage(live: RedisConnection) -> str:
 
 def main() -> None:
     """Read a `MaintenanceRequest` from standard input, and print its `MaintenanceResult`."""
-    # A parent process started before an upgrade pickles classes under their old import paths.
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
+    request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
     if debug_log.is_requested():
         debug_log.enable()
     invocation.set_invocation(request.command)

@@ -26,6 +26,7 @@ from sturdis.data.archive.stream import damage
 from sturdis.data.restore import live, run, swap
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import LiveOffset, point_not_found_error
+from sturdis.data.restore.points import select_restore_objects
 from sturdis.data.restore.run import RestoreRequest, RestoreResult
 from sturdis.data.restore.swap import DatasetSize, SwapPlan
 from sturdis.data.restore.transfer import (
@@ -203,7 +204,7 @@ class _LiveServer:
         try:
             self._wait_for_archiver(offset)
             self._require_coverage(info)
-            selection = run.select_restore_objects(
+            selection = select_restore_objects(
                 self._store, segments.load_chains(self._store), LiveOffset(offset, replication_ids)
             )
             if known_damage := damage.read_damage_record(self._store, selection.chain):

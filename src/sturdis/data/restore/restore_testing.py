@@ -50,7 +50,6 @@ CATCH_UP_TIMEOUT_SECONDS = 60.0
 REQUIRED_ACL_RULES = ("+@read", "+@transaction", "+select", "+time", "~*")
 """ACL rules that a restore test needs on the live server, in addition to replication rules."""
 
-POLL_SECONDS = 0.1
 
 MAX_REASON_CHARACTERS = 400
 

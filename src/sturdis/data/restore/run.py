@@ -51,8 +51,7 @@ from sturdis.data.restore.live import (
     require_unused,
 )
 from sturdis.data.restore.plan import AtOffset, ChainGap, Latest, RequestedPoint
-from sturdis.data.restore.points import FlushPredicate
-from sturdis.data.restore.points import select_restore_objects as select_restore_objects  # noqa: PLC0414  released here
+from sturdis.data.restore.points import FlushPredicate, select_restore_objects
 from sturdis.data.restore.queue_fetching import QueueFetcher
 from sturdis.data.shared.copy_folder import CopyDestination, find_installed_server
 from sturdis.data.shared.job_states import CorrectiveCommand
@@ -173,30 +172,6 @@ def preview_restore(
         SturdisError: Same as `restore`.
     """
     with temporary_restore(request, on_progress) as (restored, _scratch):
-        return restored
-
-
-def restore_into(
-    request: RestoreRequest,
-    target: TargetRequest,
-    confirm: Callable[[RestoreResult], None],
-    on_progress: ProgressCallback = lambda _step: None,
-) -> RestoreResult:
-    """Restore a backup into a running server that is empty and has no clients.
-
-    Args:
-        request: The restore point.
-        target: The destination server.
-        confirm: Called with the plan before any writes. Can raise an exception to cancel.
-        on_progress: Progress callback.
-
-    Raises:
-        TargetError: `target.in_use`, `target.refused`, or the server is unreachable.
-        SturdisError: Same as `restore`.
-    """
-    with stage_restore(request, check_destination(target), on_progress) as (restored, write):
-        confirm(restored)
-        write()
         return restored
 
 

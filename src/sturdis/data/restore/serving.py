@@ -19,7 +19,6 @@ from sturdis.access.connect.server import locate
 from sturdis.access.local.listeners import LimitedHandler, LimitedServer
 from sturdis.access.redis import rewrite
 from sturdis.access.redis.client import RedisConnection, encode_command, execute_pipeline
-from sturdis.data.archive import run as archive
 from sturdis.data.archive import segments
 from sturdis.data.archive.downtime import Downtime
 from sturdis.data.archive.notices import (
@@ -31,6 +30,7 @@ from sturdis.data.archive.notices import (
     ServerRestored,
     SnapshotRenewed,
 )
+from sturdis.data.archive.prune import remove_expired
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire
@@ -45,7 +45,8 @@ from sturdis.data.restore.fetching import DownloadResult
 from sturdis.data.restore.jobs import DELETE_MIGRATION_MARKER, find_n8n_queues, prepare_queue
 from sturdis.data.restore.live import build_cleanup_commands
 from sturdis.data.restore.plan import Latest, RestoreObjects
-from sturdis.data.restore.run import iter_queue_snapshots, select_restore_objects
+from sturdis.data.restore.points import select_restore_objects
+from sturdis.data.restore.run import iter_queue_snapshots
 from sturdis.data.restore.snapshot import SnapshotResult
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import address as addresses
@@ -426,7 +427,7 @@ class _RequestHandler(LimitedHandler):
                 is_stored = True
                 if source.keep is not None:
                     since = min(now_ms - round(1000 * source.keep), selection.snapshot.time_ms)
-                    removed = archive.remove_expired(source.store, since, lambda _expired: None)
+                    removed = remove_expired(source.store, since, lambda _expired: None)
                     if removed.objects:
                         source.notify(
                             ObjectsPruned(len(removed.objects), removed.size, removed.since_ms)

@@ -1,6 +1,5 @@
 """Check the backup pod and its log after an apply, and start the first restore test."""
 
-import re
 import threading
 import time
 from contextlib import suppress
@@ -28,12 +27,6 @@ STATUS_TIMEOUT_SECONDS = 30.0
 
 POLL_SECONDS = 1.0
 
-FALLING_BEHIND_PATTERN = re.compile(
-    r"(?:falling behind, retrying|falls behind, and tries again): "
-    r"(?P<what>.*the (?:archive|backup) at .*)\n +(?:Reason|why): +(?P<why>.*)"
-)
-UP_TO_DATE_MESSAGE = "up to date again"
-"""The log messages of older images, which log no JSON events."""
 
 _STORE_ERROR_CODES = frozenset(
     {
@@ -130,21 +123,12 @@ def _find_store_failure(log: str) -> _Interrupted | None:
     for line in log.split("\n"):
         with suppress(DecodeError):  # most lines are text
             events.append(_EVENT_DECODER.decode(line))
-    if not events:
-        return _find_legacy_store_failure(log)
     for event in reversed(events):
         if isinstance(event, _Recovered):
             break
         if event.code in _STORE_ERROR_CODES:
             return event
     return None
-
-
-def _find_legacy_store_failure(log: str) -> _Interrupted | None:
-    failures = list(FALLING_BEHIND_PATTERN.finditer(log))
-    if not failures or UP_TO_DATE_MESSAGE in log[failures[-1].end() :]:
-        return None
-    return _Interrupted(failures[-1]["what"], failures[-1]["why"])
 
 
 def wait_for_image(cluster: Cluster, spec: Spec) -> None:

@@ -4,10 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.access.kubernetes import owners
 from sturdis.access.kubernetes.pod_problems import is_restoring
-from sturdis.deploy.apply import config_suggestions, pod_compatibility, takeover, topology
-from sturdis.deploy.apply.comparison import refusal
-from sturdis.deploy.apply.comparison.difference import Comparison
-from sturdis.deploy.apply.config_suggestions import Assessment
+from sturdis.deploy.apply import pod_compatibility, takeover, topology
 from sturdis.deploy.apply.facts import ApplyFacts, PodServerInfo
 from sturdis.errors import ClusterError, SturdisError
 from sturdis.model import spec as specs
@@ -74,27 +71,6 @@ def _check_pending_restore(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterErr
             f"  {kubectl('logs', pod, '-c', metadata.RESTORE_CONTAINER_NAME)}\n"
             "To start empty anyway, set archive.store to a new prefix",
         )
-
-
-def run_preflight_checks(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> None:
-    """Raise an error if applying would fail, cause damage, or be reverted.
-
-    These are all the checks that need no comparison with the running deployment.
-
-    Args:
-        spec: The deployment config.
-        facts: The current cluster state.
-        adopt: Whether to allow taking over objects not created by Sturdis.
-
-    Raises:
-        ClusterError: A preflight check failed.
-        DataError: `data.newer_server` if the new server could not read the data.
-    """
-    require_changeable(spec, facts, adopt=adopt)
-    checks = Assessment(spec, facts, tuple(check_new_pod(spec, facts)), Comparison())
-    suggestion = config_suggestions.find_suggestion(checks, None)
-    if error := refusal.build_refusal(checks, suggestion):
-        raise error
 
 
 def require_changeable(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> None:

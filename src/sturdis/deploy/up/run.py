@@ -14,8 +14,6 @@ from sturdis.errors import suppress_codes
 from sturdis.model import liveness, spec
 from sturdis.model.liveness import ServerTimeouts
 
-__all__ = ["UpRequest", "up"]
-
 FREE_PORT_ATTEMPTS = 3
 """Number of start attempts when another process takes the selected free port."""
 

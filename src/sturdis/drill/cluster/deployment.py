@@ -13,7 +13,6 @@ from sturdis.drill.cluster import hooks as cluster_hooks
 from sturdis.drill.cluster.hooks import Command, HookContext
 from sturdis.drill.cluster.load_pods import LoadPods
 from sturdis.drill.journal import (
-    COMMAND_TIMEOUT_SECONDS,
     Journal,
     describe_command_error,
     run_command,
@@ -26,8 +25,6 @@ from sturdis.model.manifests import POD, Manifest, Ref, is_ready
 from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.replies import Reply, as_text
 from sturdis.model.spec import Spec
-
-HOOK_TIMEOUT_SECONDS = COMMAND_TIMEOUT_SECONDS
 
 
 @dataclass(frozen=True)

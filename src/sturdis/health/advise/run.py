@@ -7,7 +7,8 @@ from functools import partial
 
 from msgspec import Struct
 
-from sturdis.access.connect.server import ConnectedServer, open_server
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.connect.server import open_server
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.errors import TargetError
 from sturdis.health.advise import benchmark as benchmarks

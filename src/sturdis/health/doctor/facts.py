@@ -183,9 +183,6 @@ class QueueSamples(Struct, frozen=True):
 
     before: QueueSample
     after: QueueSample
-    orphans: frozenset[str] = frozenset()
-    """Always empty, and kept for compatibility. `ServerActivity.check` reports orphaned jobs."""
-    judged: int = 0
     failures: FailureStats | None = None
     """The failure rate, or None if too few failed jobs are retained to compute it."""
     standstill: StuckQueueTimes = StuckQueueTimes()

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from sturdis.access.connect.server import ConnectedServer, connect_resolved, locate
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.connect.server import connect_resolved, locate
 from sturdis.access.local import data_folder
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError, UsageError

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from sturdis import errors
 from sturdis.access.bullmq import queues, search
-from sturdis.access.connect.server import ConnectedServer, connect_resolved, locate, open_server
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.connect.server import connect_resolved, locate, open_server
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline, info
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import AccessError, ClusterError, TargetError

@@ -18,17 +18,16 @@ def find_neighbours(
     server: int,
     config: Mapping[str, str],
     file: str,
-    login: Address | None = None,  # noqa: ARG001  a released parameter
 ) -> tuple[ColocatedServer, ...] | NotVisible:
     """Look for other servers that use the same files.
+
+    They never receive credentials, so the files of a server that requires a login are unknown.
 
     Args:
         server: The server's PID.
         config: The server's settings.
         file: The server's config file. If empty, only look for servers that share the
             data directory.
-        login: Ignored. Other servers never receive credentials, so the files of a server
-            that requires a login are unknown.
     """
     try:
         in_folder, hidden = folder_scan.find_server_pids(Path(config["dir"]))

@@ -17,8 +17,8 @@ from sturdis.access.redis.client import (
     parse_info_reply,
 )
 from sturdis.errors import AccessError, TargetError
-from sturdis.health.verify import key_sample, own_keys, server_state, write_tests
-from sturdis.health.verify.checks.server_errors import SKIPPED_DURING_PAUSE
+from sturdis.health.verify import own_keys, server_state, write_tests
+from sturdis.health.verify.checks.check import SKIPPED_DURING_PAUSE
 from sturdis.health.verify.key_sample import SEARCH_SECONDS, read_keys
 from sturdis.health.verify.memory_limit import add_hidden_limit
 from sturdis.health.verify.neighbours import find_neighbours
@@ -49,12 +49,6 @@ from sturdis.model.replies import ErrorReply, Reply, as_text
 from sturdis.model.slots import SlotMap
 from sturdis.model.slots import parse as parse_slots
 from sturdis.model.spec import Spec
-
-EXAMPLES = key_sample.MAX_EXAMPLES
-NEVER = key_sample.PTTL_NO_EXPIRY
-SAMPLE = MEASURED = key_sample.SAMPLE_SIZE
-"""Aliases of names in `key_sample`, kept for compatibility."""
-
 
 _WriteTests = tuple[
     RoundTrip | RefusedAttempt | Unavailable,

@@ -7,9 +7,8 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from sturdis.access.connect.command import call
-from sturdis.access.connect.command import connect_legacy as reach
-from sturdis.access.connect.server import ConnectedServer, connect_resolved, locate
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.connect.server import connect_resolved, locate
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.verify import checks, masters, nearly_full, restart
@@ -34,8 +33,6 @@ from sturdis.model.facts import (
 )
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, ResolvedTarget, TargetRequest
-
-__all__ = ["VerifyTarget", "call", "reach", "verify"]
 
 
 class VerifyTarget(Protocol):

@@ -58,7 +58,7 @@ from sturdis.health.watch.remote.sync import RemoteState
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.settings import WatchSettings
 from sturdis.health.watch.state import StateFolder, WatchState, default_state_dir
-from sturdis.health.watch.target import WatchTarget, resolve_watch_target
+from sturdis.health.watch.target import resolve_watch_target
 from sturdis.health.watch.view import WatchView
 from sturdis.model import ignore
 from sturdis.model.bullmq import expectations
@@ -67,16 +67,6 @@ from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 from sturdis.text.logs import Logger
-
-__all__ = [
-    "CheckCancelledError",
-    "WatchSettings",
-    "WatchTarget",
-    "WatchView",
-    "Watcher",
-    "resolve_watch_target",
-    "send_test",
-]
 
 logger = Logger(__name__)
 

@@ -9,8 +9,10 @@ from sturdis.access import system
 from sturdis.errors import DataError
 from sturdis.health.watch.remote import identity
 from sturdis.health.watch.remote.sync import RemoteState, Role
-from sturdis.health.watch.run import CheckCancelledError, Watcher, WatchSettings, WatchView
+from sturdis.health.watch.run import CheckCancelledError, Watcher
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.health.watch.target import resolve_watch_target
+from sturdis.health.watch.view import WatchView
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 

@@ -9,28 +9,8 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
-from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_KEYS, KeyKind, KeyRole, RedisType
+from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_KEYS, KeyKind, KeyRole
 from sturdis.model.bullmq.queues import Queue
-
-__all__ = [
-    "FINISHED_CHILD_SUFFIXES",
-    "PART_TYPES",
-    "QUEUE_KEYS",
-    "SCHEDULED_JOB_PREFIX",
-    "KeyKind",
-    "KeyOwnerIndex",
-    "KeyRole",
-    "RedisType",
-    "build_hashed_job_id",
-    "classify",
-    "classify_job_key",
-    "extract_scheduler_id",
-    "iter_key_splits",
-    "may_be_job_key",
-    "next_job_ids",
-    "parse_due_time",
-]  # fmt: skip
-
 
 FINISHED_CHILD_SUFFIXES = ("processed", "failed", "unsuccessful")
 """Suffixes of the keys that track a parent job's finished children."""

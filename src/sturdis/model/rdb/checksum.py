@@ -14,7 +14,8 @@ from typing import Any
 
 from sturdis.model import servers
 from sturdis.model.rdb import layouts, newer_formats, records
-from sturdis.model.rdb.records import CHECKSUM_BYTES, Data, RdbRecord, RecordError, UnknownTypeError
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.records import CHECKSUM_BYTES, RdbRecord, RecordError, UnknownTypeError
 
 _AOF_START_PATTERN = re.compile(rb"\*2\r\n\$6\r\nSELECT\r\n")
 """Matches the SELECT command that starts the AOF section after an RDB."""

@@ -18,7 +18,8 @@ from functools import reduce
 from operator import xor
 
 from sturdis.model.rdb import checksum, records
-from sturdis.model.rdb.records import Data, RecordError, UnknownTypeError
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.records import RecordError, UnknownTypeError
 
 MAX_CORRECTED_BYTES = 3
 """The maximum number of damaged bytes that can be corrected.

@@ -8,7 +8,8 @@ import re
 from collections.abc import Collection
 
 from sturdis.model.rdb import values
-from sturdis.model.rdb.records import Data, RdbRecord, RecordError
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.records import RdbRecord, RecordError
 
 SECTOR_BYTES = 512
 """Disk sector size. Disks lose or overwrite whole sectors, aligned to the start of the file."""

@@ -8,7 +8,8 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from sturdis.model.rdb import records
-from sturdis.model.rdb.records import Data, RdbRecord
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.records import RdbRecord
 
 
 @dataclass(frozen=True)

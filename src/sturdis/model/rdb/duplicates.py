@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 from sturdis.model.rdb import databases
 from sturdis.model.rdb.databases import RecordRun, iter_key_records
-from sturdis.model.rdb.records import Data, RdbRecord
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.records import RdbRecord
 
 _PARTITION_COUNT = 64
 """Number of hash partitions. Keys are compared one partition at a time to limit memory use."""

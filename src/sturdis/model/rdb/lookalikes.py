@@ -8,9 +8,11 @@ start of such a hash is damaged, the rest of it reads as a series of valid strin
 from array import array
 
 from sturdis.model import servers
-from sturdis.model.rdb import damage, layouts, records, values
+from sturdis.model.rdb import damage, layouts, values
 from sturdis.model.rdb.databases import DatabaseSection
-from sturdis.model.rdb.records import Data, RdbRecord
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.layouts import STRING
+from sturdis.model.rdb.records import RdbRecord
 
 _OBSOLETE_TYPES = (1, 3)
 """List and sorted set types from before Redis 4. In newer files, these bytes are field TTLs."""
@@ -78,7 +80,7 @@ def may_be_field(data: Data, record: RdbRecord) -> bool:
     """Return whether fields of a hash could have been misread as this record."""
     if data[record.start] != record.kind:  # an expiry or an idle time is not a valid TTL
         return False
-    if record.kind == records.STRING or record.kind in _OBSOLETE_TYPES:
+    if record.kind == STRING or record.kind in _OBSOLETE_TYPES:
         return True
     if record.kind in values.PACKED_TYPES or record.kind in layouts.STREAM_VERSIONS:
         return False  # their inner structure was checked, and does not arise by chance

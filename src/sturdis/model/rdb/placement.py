@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from sturdis.model.rdb import databases
 from sturdis.model.rdb.databases import RecordRun
-from sturdis.model.rdb.records import Data
+from sturdis.model.rdb.encoding import Data
 
 
 @dataclass(frozen=True)

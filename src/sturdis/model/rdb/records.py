@@ -12,33 +12,7 @@ from typing import NamedTuple
 from sturdis.model import servers
 from sturdis.model.rdb import layouts, templates
 from sturdis.model.rdb.encoding import Data, read_length, read_string, skip_string
-from sturdis.model.rdb.layouts import (
-    HASH,
-    REDIS_HASH_WITH_TTLS,
-    SET,
-    SORTED_SET,
-    STRING,
-    VALKEY_HASH_WITH_TTLS,
-)
 from sturdis.model.rdb.templates import Fields
-
-__all__ = [
-    "HASH",
-    "REDIS_HASH_WITH_TTLS",
-    "SET",
-    "SORTED_SET",
-    "STRING",
-    "VALKEY_HASH_WITH_TTLS",
-    "Data",
-    "RdbRecord",
-    "Reader",
-    "RecordError",
-    "UnknownTypeError",
-    "read",
-    "read_length",
-    "read_string",
-    "skip_string",
-]  # fmt: skip
 
 HEADER_BYTES = 9
 CHECKSUM_BYTES = 8

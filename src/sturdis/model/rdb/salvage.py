@@ -17,9 +17,11 @@ from sturdis.model.rdb import (
 )
 from sturdis.model.rdb.databases import DatabaseSection, RecordRun, iter_key_records
 from sturdis.model.rdb.duplicates import drop_duplicates
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.layouts import STRING, VALKEY_HASH_WITH_TTLS
 from sturdis.model.rdb.lookalikes import HashFieldDetector
 from sturdis.model.rdb.placement import DatabaseEvidence, KeySegment
-from sturdis.model.rdb.records import Data, RdbRecord, RecordError, UnknownTypeError
+from sturdis.model.rdb.records import RdbRecord, RecordError, UnknownTypeError
 from sturdis.model.rdb.scan import MAX_MISREAD_FIELDS, UnreadableRange, scan
 
 Span = tuple[int, int]
@@ -314,14 +316,14 @@ def _iter_following_strings(data: Data, damaged_offset: int) -> Iterator[int]:
         except RecordError:
             return
         # BullMQ's counters are strings too, but unlike a job's fields they have a prefix.
-        if data[offset] != records.STRING or b":" in (record.key or b""):
+        if data[offset] != STRING or b":" in (record.key or b""):
             return
         yield offset
         offset = record.end
 
 
 def _infer_oldest_format(kinds: set[int]) -> servers.RdbFormat:
-    if records.VALKEY_HASH_WITH_TTLS in kinds:
+    if VALKEY_HASH_WITH_TTLS in kinds:
         return servers.RdbFormat("VALKEY", 80)
     since = (layouts.MIN_VERSION_BY_TYPE.get(kind, 9) for kind in kinds)
     return servers.RdbFormat("REDIS", max(since, default=9))

@@ -11,7 +11,9 @@ from dataclasses import dataclass
 from itertools import islice
 
 from sturdis.model.rdb import checksum, damage, lookalikes, newer_formats, records, values
-from sturdis.model.rdb.records import Data, RdbRecord, Reader, RecordError, UnknownTypeError
+from sturdis.model.rdb.encoding import Data
+from sturdis.model.rdb.layouts import REDIS_HASH_WITH_TTLS, STRING
+from sturdis.model.rdb.records import RdbRecord, Reader, RecordError, UnknownTypeError
 
 
 @dataclass(frozen=True)
@@ -77,11 +79,11 @@ def _reject_embedded_records(reader: Reader, suspect: RdbRecord) -> None:
 
 def _has_embedded_records(reader: Reader, record: RdbRecord) -> bool:
     """Return whether a key or value contains other records because of a corrupt length."""
-    has_field_expiry = record.kind == records.REDIS_HASH_WITH_TTLS
+    has_field_expiry = record.kind == REDIS_HASH_WITH_TTLS
     for match in _RECORD_START_PATTERN.finditer(reader.data, record.start + 1, record.end):
         start = match.start()
         # In such a hash, each field without a TTL looks like a string.
-        if has_field_expiry and reader.data[start] == records.STRING:
+        if has_field_expiry and reader.data[start] == STRING:
             continue
         if not _has_valid_records_at(reader, start):
             continue
@@ -109,7 +111,7 @@ def _read_valid(reader: Reader, offset: int) -> RdbRecord:
     if record.key is not None:
         elements = values.validate(reader.data, record)
         if damage.has_zeroed_sector(reader.data, record):
-            end = record.end if record.kind == records.STRING else None
+            end = record.end if record.kind == STRING else None
             raise RecordError(offset, "the value contains a zeroed disk sector", record.key, end)
         if damage.is_suspect(record.key, elements):
             return record._replace(suspect=True)
@@ -240,7 +242,7 @@ def _find_unreliable_records(reader: Reader, start: int) -> list[RdbRecord]:
         unreliable_records.append(reader.read(start))
         start = unreliable_records[-1].end
     for _field in range(MAX_MISREAD_FIELDS):
-        if reader.data[start] == records.STRING:
+        if reader.data[start] == STRING:
             unreliable_records.append(reader.read(start))
             start = unreliable_records[-1].end
     return (

@@ -3,8 +3,10 @@
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
-from sturdis.model.rdb import layouts, packed, records, templates
-from sturdis.model.rdb.records import Data, RdbRecord, RecordError
+from sturdis.model.rdb import layouts, packed, templates
+from sturdis.model.rdb.encoding import Data, read_length, read_string
+from sturdis.model.rdb.layouts import HASH, SET, SORTED_SET
+from sturdis.model.rdb.records import RdbRecord, RecordError
 
 _UNPACKERS: Mapping[int, Callable[[bytes], list[bytes]]] = {
     layouts.ZIPMAP: packed.parse_zipmap,
@@ -26,8 +28,8 @@ _EMPTY_ALLOWED_TYPES = (*layouts.STREAM_VERSIONS, *_MODULES, layouts.ARRAY, layo
 """Types for which `iter_elements` may yield nothing. Servers delete empty keys of other types."""
 
 _UNIQUE_ELEMENT_STRIDES = {
-    **dict.fromkeys((records.SET, 3, records.SORTED_SET, 11, 12, 17, 20), 1),
-    **dict.fromkeys((records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS), 2),
+    **dict.fromkeys((SET, 3, SORTED_SET, 11, 12, 17, 20), 1),
+    **dict.fromkeys((HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS), 2),
 }
 """Stride of the elements that must be unique, by type (1 for every element, 2 for every other)."""
 
@@ -53,7 +55,7 @@ def iter_elements(data: Data, record: RdbRecord) -> Iterator[bytes]:
         return
     unpack = _UNPACKERS.get(record.kind)
     for offset in record.strings:
-        text, _end = records.read_string(data, offset)
+        text, _end = read_string(data, offset)
         if unpack is None or (record.kind == _QUICKLIST and data[offset - 1] == _PLAIN_NODE):
             yield text
         elif record.kind in _PACKED_SORTED_SETS:
@@ -73,9 +75,9 @@ def _extract_members(members_and_scores: list[bytes]) -> list[bytes]:
 
 
 def _iter_stream_elements(data: Data, record: RdbRecord) -> Iterator[bytes]:
-    nodes, _end = records.read_length(data, record.value)
+    nodes, _end = read_length(data, record.value)
     for number, offset in enumerate(record.strings):
-        text, _end = records.read_string(data, offset)
+        text, _end = read_string(data, offset)
         if number >= 2 * nodes:
             yield text
         elif number % 2:  # the rest are binary IDs

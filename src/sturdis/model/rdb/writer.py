@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from sturdis.model.rdb import checksum, records
-from sturdis.model.rdb.records import Data
+from sturdis.model.rdb.encoding import Data
 from sturdis.model.rdb.salvage import SalvageResult, Span
 
 _CHUNK_BYTES = 1 << 20

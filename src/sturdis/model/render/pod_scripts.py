@@ -357,9 +357,6 @@ KUBELET_MARGIN_SECONDS = 1
 RECEIVED_RDB_FILENAME = "received.rdb"
 """Name of the RDB file that a replica receives in a full sync, in the data folder."""
 
-STARTING_MARKER_PATH = f"{metadata.RUN_FOLDER}/starting"
-"""Marker file that exists while the start script of a Sentinel pod runs, which may include waiting
-for the other pods."""
 
 PING_SECTION_MARKER = "\n# A server that hangs"
 """Marks the start of the PING section in probe.sh. The certificate reload is inserted before it."""

@@ -22,7 +22,6 @@ CPU_LIMIT = "1"
 MEMORY_REQUEST = "32Mi"
 MEMORY_LIMIT = "256Mi"
 
-EVICTION_SECONDS = companions.EVICTION_SECONDS
 
 IGNORED_KUBE_SCORE_RULES = (
     "container-ephemeral-storage-request-and-limit",
@@ -38,7 +37,6 @@ PRUNE_LAST_ANNOTATION = {"argocd.argoproj.io/sync-options": "PruneLast=true"}
 
 name = metadata.proxy_name
 selector = metadata.proxy_selector
-is_enabled = metadata.has_proxy
 
 
 def workload_ref(spec: Spec) -> Ref:

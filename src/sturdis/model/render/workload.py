@@ -27,7 +27,8 @@ from sturdis.model.render.pod_scripts import (
 )
 from sturdis.model.render.redis_conf import ReplicationRole, ServerSetup
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
-from sturdis.model.spec import Pod, Spec, Toleration
+from sturdis.model.spec import Spec
+from sturdis.model.spec.pod import Pod, Toleration
 from sturdis.text import units
 
 

@@ -15,7 +15,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from sturdis.model import formats
 from sturdis.model import spec as specs
-from sturdis.model.spec import Section, Spec, document, value_types
+from sturdis.model.spec import Spec, document, value_types
+from sturdis.model.spec.value_types import Section
 from sturdis.model.spec.yaml_lines import KeyPath, ParsedYaml
 
 ConfigTree = Mapping[str, Any]

@@ -11,7 +11,7 @@ from msgspec import Struct
 from sturdis import errors
 from sturdis.errors import SpecError, UsageError
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.model.spec import Spec, document, rules, schema, yaml_lines
+from sturdis.model.spec import document, rules, schema, yaml_lines
 from sturdis.model.spec import environments as spec_environments
 from sturdis.model.spec.environments import ConfigTree, ResolvedSpec
 from sturdis.model.spec.rules import RuleViolation
@@ -51,16 +51,6 @@ class SpecFile(Struct, frozen=True):
             if suggestion
             else "pass one of the defined environments to --env, or remove the option",
         )
-
-
-def parse(text: str, *, source: str, environment: str | None = None) -> Spec:
-    """Parse `text` and return the spec for `environment`, or the base spec if it is None.
-
-    Raises:
-        SpecError: The config is invalid (`spec.invalid`). Lists all problems by line.
-        UsageError: The environment does not exist (`usage`).
-    """
-    return read(text, source=source).get_deployment(environment).spec
 
 
 def read(text: str, *, source: str) -> SpecFile:

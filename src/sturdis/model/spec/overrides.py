@@ -5,7 +5,8 @@ from typing import Any
 
 import msgspec
 
-from sturdis.model.spec import Section, Spec
+from sturdis.model.spec import Spec
+from sturdis.model.spec.value_types import Section
 
 Settings = Mapping[str, Any]
 """Maps dotted keys to JSON values. A mapping such as `labels` is one value."""

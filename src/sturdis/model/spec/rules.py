@@ -16,7 +16,6 @@ from sturdis.model.spec import (
     Board,
     Spec,
     Thresholds,
-    Toleration,
     maxmemory,
     memory_limit,
     min_storage_size,
@@ -25,6 +24,7 @@ from sturdis.model.spec import (
     to_millicores,
 )
 from sturdis.model.spec.gitops import find_sync_policy_error
+from sturdis.model.spec.pod import Toleration
 from sturdis.model.spec.proxy import Proxy
 from sturdis.model.spec.yaml_lines import KeyPath
 from sturdis.text import units

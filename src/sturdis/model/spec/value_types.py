@@ -54,11 +54,6 @@ AGE_RECIPIENT_PATTERN = "^age1[ac-hj-np-z02-9]{58}$"
 DURATION_PATTERN = "^[+]?[.0-9P][ ,.:0-9A-Za-z]{0,62}$"
 """A loose pattern for durations; `units.parse_duration` does the exact validation."""
 
-RETENTION_DAYS_PATTERN = "^[1-9][0-9]{0,3}d$"
-"""The `archive.keep` format that all Sturdis versions accept, such as 30d."""
-
-MAX_LOSS_PATTERN = "^([5-9]|[1-9][0-9]{1,2})s$"
-"""The `archive.maxLoss` values that all Sturdis versions accept: 5s to 999s."""
 
 QUEUE_NAME_PATTERN = "^[^:]+$"
 """Valid queue names. BullMQ uses colons as key separators and does not allow them in names."""

@@ -13,6 +13,7 @@ from sturdis.access.redis.client import RefusedError, execute_batches, execute_p
 from sturdis.access.redis.interleaving import wait_until
 from sturdis.model.bullmq import invariants, layout
 from sturdis.model.bullmq.invariants import JobFacts
+from sturdis.model.bullmq.keys import PART_TYPES
 from sturdis.model.replies import Command, as_byte_strings, as_int
 from sturdis.queues.check.states import CheckedQueue
 
@@ -112,7 +113,7 @@ def _iter_ids_with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> 
     """Yield the IDs that have a non-BullMQ key, identified by a TTL or unexpected members."""
     conn = checked.conn
     key = checked.queue.key
-    parts = {b":" + name.encode(): kind for name, kind in layout.PART_TYPES.items()}
+    parts = {b":" + name.encode(): kind for name, kind in PART_TYPES.items()}
     batches = ([("PTTL", key(job + suffix)) for suffix in (b"", *parts)] for job in ids)
     flow_keys: list[tuple[bytes, Command]] = []
     flow_hashes: list[tuple[bytes, bytes]] = []

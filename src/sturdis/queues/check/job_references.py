@@ -13,6 +13,7 @@ from sturdis.model.bullmq import bullmq_versions, identity, invariants, layout
 from sturdis.model.bullmq import schedulers as model
 from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.invariants import JobFields
+from sturdis.model.bullmq.keys import QUEUE_KEYS
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler
 from sturdis.model.bullmq.text import to_bytes, to_text
@@ -127,7 +128,7 @@ def inspect_queue_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iter
     key = checked.queue.key
     types = execute_pipeline(conn, [("TYPE", key(suffix)) for suffix in suffixes])
     for suffix, actual in zip(suffixes, map(as_text, types), strict=True):
-        if actual not in ("none", expected := layout.QUEUE_KEYS[suffix].type):
+        if actual not in ("none", expected := QUEUE_KEYS[suffix].type):
             yield QueueFinding(
                 ProblemKind.KEY_TYPE, suffix, evidence=f"it is a {actual}, not a {expected}"
             )

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from sturdis.access.redis.client import execute_batches, execute_pipeline
 from sturdis.model.bullmq import identity, invariants, layout
 from sturdis.model.bullmq.invariants import JobFacts, JobFields
-from sturdis.model.bullmq.keys import RESERVED_SUFFIXES
+from sturdis.model.bullmq.keys import PART_TYPES, RESERVED_SUFFIXES
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.replies import Command, Reply, as_byte_strings, as_int, as_text
 from sturdis.queues.check import evidence as check_evidence
@@ -98,7 +98,7 @@ def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
         if facts.fields.timestamp:
             commands.append(("HEXISTS", key(job), "opts"))
         else:
-            commands += [("TYPE", key(job + b":" + part.encode())) for part in layout.PART_TYPES]
+            commands += [("TYPE", key(job + b":" + part.encode())) for part in PART_TYPES]
             commands.append(("HLEN", key(job)))
         batches.append(commands)
     small_hash_ids = []
@@ -107,7 +107,7 @@ def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
         if facts.fields.timestamp:
             jobs[job] = facts._replace(is_job=last == 1, is_foreign=last != 1)
             continue
-        expected = zip(layout.PART_TYPES.items(), types, strict=True)
+        expected = zip(PART_TYPES.items(), types, strict=True)
         parts = tuple(part for (part, kind), actual in expected if actual == kind.encode())
         is_large = as_int(last) > len(invariants.REMNANT_FIELDS)
         jobs[job] = facts._replace(parts=parts, is_foreign=facts.is_foreign or is_large)

@@ -9,8 +9,7 @@ from typing import NamedTuple
 from sturdis.access.redis import budget, fallbacks
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.model.bullmq import identity, invariants, layout
-from sturdis.model.bullmq.keys import RESERVED_SUFFIXES
-from sturdis.model.bullmq.layout import KeyKind, KeyRole
+from sturdis.model.bullmq.keys import QUEUE_KEYS, RESERVED_SUFFIXES, KeyKind, KeyRole
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, iter_candidate_queues
 from sturdis.model.replies import Command, Reply, as_byte_strings
@@ -297,7 +296,7 @@ class KeyClassifier:
         """Count an auxiliary key, or return it if it belongs to a job."""
         role, expected, owner = key_kind
         is_expected = expected is None or kind == expected.encode()
-        if key.suffix in layout.QUEUE_KEYS and (is_expected or role in CRITICAL_ROLES):
+        if key.suffix in QUEUE_KEYS and (is_expected or role in CRITICAL_ROLES):
             if not is_expected:
                 self._add_suspects(queue, SuspectKind.OWN_KEY, [(key.suffix, 0)])
         elif role is KeyRole.JOB_PART and is_expected:

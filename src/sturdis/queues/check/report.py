@@ -12,8 +12,8 @@ from sturdis.access.local import clock
 from sturdis.access.redis.client import MAX_PIPELINE_COMMANDS, execute_batches
 from sturdis.access.redis.fallbacks import key_sizes
 from sturdis.access.redis.interleaving import map_interleaved
-from sturdis.model.bullmq import invariants, layout
-from sturdis.model.bullmq.keys import STATES
+from sturdis.model.bullmq import invariants
+from sturdis.model.bullmq.keys import QUEUE_KEYS, STATES
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import (
     DELAY_SCORE_MULTIPLIER,
@@ -235,7 +235,7 @@ def iter_memory_shares(check: DatabaseCheck) -> Iterator[MemoryShare]:
 
 def _measure_fixed_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
     """Measure all state, event and meta keys, since sampling could miss a very large key."""
-    keys = [queue.key(suffix) for queue in check.chosen for suffix in layout.QUEUE_KEYS]
+    keys = [queue.key(suffix) for queue in check.chosen for suffix in QUEUE_KEYS]
 
     def measure_page(start: int) -> list[int]:
         page = keys[start : start + MAX_PIPELINE_COMMANDS]
@@ -245,7 +245,7 @@ def _measure_fixed_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
     sizes = chain.from_iterable(map_interleaved(check.conn, measure_page, starts))
     for checked in check.chosen.values():
         counts = {**checked.snapshot.counts, "events": checked.snapshot.events}
-        for suffix, size in zip(layout.QUEUE_KEYS, sizes, strict=False):  # this queue's sizes
+        for suffix, size in zip(QUEUE_KEYS, sizes, strict=False):  # this queue's sizes
             if size:
                 kind = (
                     "events"

@@ -29,15 +29,6 @@ from sturdis.queues.check.index import CheckIndex, QueueFinding
 from sturdis.queues.check.report import iter_memory_shares, iter_problems, merge_shares
 from sturdis.text.units import pluralize
 
-__all__ = [
-    "CheckBudget",
-    "CheckSession",
-    "QueueCheckReport",
-    "can_measure_memory",
-    "check",
-    "open_check_session",
-]
-
 UNLIMITED_BUDGET = CheckBudget()
 
 INCOMPLETE_CHECK_ID = "queues.keys"

@@ -13,7 +13,7 @@ from sturdis.access.redis.client import (
     scan_batches,
 )
 from sturdis.model.bullmq import invariants, layout
-from sturdis.model.bullmq.keys import RESERVED_SUFFIXES, KeyKind
+from sturdis.model.bullmq.keys import PART_TYPES, QUEUE_KEYS, RESERVED_SUFFIXES, KeyKind
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import as_text
 from sturdis.queues import export_run
@@ -84,7 +84,7 @@ def _iter_deletable_keys(
             *_iter_scheduler_keys(conn, queue, suffixes),
         ]:
             yield owned
-    yield [*_filter_by_expected_type(conn, queue, layout.QUEUE_KEYS)]
+    yield [*_filter_by_expected_type(conn, queue, QUEUE_KEYS)]
 
 
 def _iter_job_keys(
@@ -100,7 +100,7 @@ def _iter_job_keys(
         match fields:
             case (bytes(), bytes(), name):
                 yield job
-                others = [b"%s:%s" % (job, part.encode()) for part in layout.PART_TYPES]
+                others = [b"%s:%s" % (job, part.encode()) for part in PART_TYPES]
                 others += [b"de:" + name, b"dn:" + name] if isinstance(name, bytes) else []
                 related_keys |= {
                     suffix: layout.classify_job_key(suffix) or layout.classify(suffix)

@@ -9,13 +9,14 @@ from itertools import chain, islice
 from msgspec import Struct, field
 
 from sturdis.access.bullmq import flows, reader
-from sturdis.access.bullmq.export_format import SORTED_SET_STATES, SavedKey, to_bytes, to_text
+from sturdis.access.bullmq.export_format import SORTED_SET_STATES, SavedKey
 from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.model.bullmq import invariants, layout, schedulers
-from sturdis.model.bullmq.layout import RedisType
+from sturdis.model.bullmq.keys import PART_TYPES, RedisType
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_mapping, as_text
 from sturdis.queues.check.index import QueueFinding
 
@@ -50,7 +51,7 @@ def build_cases_with_keys(
     """Build a repair case for each finding, saving the job's hash, logs and flow keys."""
     cases = [RepairCase(finding.name, finding.stamp) for finding in found]
     _add_keys(conn, queue, "hash", [(case, case.name) for case in cases])
-    for part, kind in layout.PART_TYPES.items():
+    for part, kind in PART_TYPES.items():
         _add_keys(
             conn, queue, kind, [(case, b"%s:%s" % (case.name, part.encode())) for case in cases]
         )
@@ -82,7 +83,7 @@ def find_expiring_ids(
     conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> set[bytes]:
     """Return the ids that have a key with a TTL."""
-    suffixes = [b"", *(b":" + part.encode() for part in layout.PART_TYPES)]
+    suffixes = [b"", *(b":" + part.encode() for part in PART_TYPES)]
     batches = (
         [("PTTL", queue.key(finding.name + suffix)) for suffix in suffixes] for finding in found
     )

@@ -11,15 +11,16 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from sturdis.access.bullmq import events, history, queues, reader, scripts, version_detection
-from sturdis.access.bullmq.export_format import FIX_KIND, ORPHANED, SORTED_SET_STATES, to_text
+from sturdis.access.bullmq.export_format import FIX_KIND, ORPHANED, SORTED_SET_STATES
 from sturdis.access.bullmq.lists import ListCursor, ListWatcher
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model.bullmq.invariants import LEAK_KINDS
-from sturdis.model.bullmq.layout import PART_TYPES
+from sturdis.model.bullmq.keys import PART_TYPES
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
+from sturdis.model.bullmq.text import to_text
 from sturdis.model.replies import as_int
 from sturdis.queues.changes import MAX_LIST_COMPARISONS, limit_insertions
 from sturdis.queues.check.index import QueueFinding

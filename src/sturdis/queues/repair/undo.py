@@ -4,12 +4,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, groupby, islice
 
 from sturdis.access.bullmq import scripts
-from sturdis.access.bullmq.export_format import FixLine, to_bytes
+from sturdis.access.bullmq.export_format import FixLine
 from sturdis.access.bullmq.restore.destination import SCRIPT_TIMEOUT_SECONDS, DestinationQueue
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.redis import keyspace
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.bullmq.text import escape_unprintable
+from sturdis.model.bullmq.text import escape_unprintable, to_bytes
 from sturdis.queues.repair.run import compute_batch_size
 
 _UNDO_FAILURE_REASONS = dict.fromkeys(

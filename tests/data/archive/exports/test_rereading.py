@@ -11,6 +11,7 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation, storage
+from sturdis.data.archive.exports.changes import ExportBaseline
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.change_poller import ChangePoller
 from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, JournalRecorder
@@ -462,7 +463,7 @@ def test_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tmp_p
     with closing(
         JournalRecorder(target, store, lambda _notice: None, DEFAULT_INTERVALS)
     ) as journal:
-        options = {"journal": journal, "baseline": export_creation.ExportBaseline(HOUR_MS)}
+        options = {"journal": journal, "baseline": ExportBaseline(HOUR_MS)}
         with closing(options["baseline"]):
             full = export_creation.create_export(target, store, HOUR_MS, **options)
             app("await (await queue('mails').getJob(2)).remove(); await add('mails');")

@@ -12,6 +12,7 @@ from sturdis.data.archive.exports.export_creation import create_export
 from sturdis.data.archive.exports.journal.recorder import JournalRecorder, PollIntervals
 from sturdis.data.archive.stores.store import list_backup_objects
 from sturdis.data.archive.stream.loss import review
+from sturdis.data.archive.stream.loss.review_state import LossReview
 from tests.support.backup_sites import (
     HOUR_MS,
     ExportsEnv,
@@ -417,7 +418,7 @@ def test_clean_loses_a_new_job_only_if_it_was_meant_for_the_older_job(backup_env
 
 @pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
 def test_resumed_review_does_not_apply_an_earlier_removal_to_a_new_job(backup_env):
-    server, store, progress = backup_env.server, backup_env.store, review.LossReview()
+    server, store, progress = backup_env.server, backup_env.store, LossReview()
     backup_env.plant("mails", 3)
     server.call("HSET", "bull:mails:3", "returnvalue", 1)
     server.call("RPOPLPUSH", "bull:mails:wait", "bull:mails:active")

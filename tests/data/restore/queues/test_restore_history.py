@@ -12,7 +12,6 @@ from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
 from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.redis.client import encode_command
 from sturdis.data.archive.layout import StreamSegment, StreamSegmentHeader
-from sturdis.data.archive.stream.loss import deletions
 from sturdis.data.archive.stream.loss.deletions import DeletionDetector
 from sturdis.data.archive.stream.parsing import (
     StreamCommand,
@@ -23,6 +22,7 @@ from sturdis.data.archive.stream.parsing import (
 from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.model.bullmq.queues import Queue
+from tests.support.backup_calls import iter_events
 
 pytestmark = pytest.mark.pure
 
@@ -166,7 +166,7 @@ def test_restores_exactly_the_lost_jobs_in_their_last_state(first_seed):
         assert len({line.id for line in lines}) == len(lines), seed
         removed = {int(loss.job.timestamp) for loss in history.losses if loss.fate == "removed"}
         assert removed == app.removed, seed
-        kinds = [event.kind for event in deletions.iter_events(app.units, DeletionDetector())]
+        kinds = [event.kind for event in iter_events(app.units, DeletionDetector())]
         assert [kind for kind in kinds if kind != "remove"] == app.accidents, seed
 
 

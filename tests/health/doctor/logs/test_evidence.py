@@ -6,8 +6,9 @@ import pytest
 
 from sturdis.health.doctor.logs import findings
 from sturdis.health.doctor.logs.confirm import CurrentServerState
-from sturdis.health.doctor.logs.scan import scan_log, scan_logs
+from sturdis.health.doctor.logs.scan import scan_logs
 from sturdis.model.commands import DEFAULT_COMMANDS
+from tests.support.answers import scan_log
 
 pytestmark = pytest.mark.pure
 

@@ -9,10 +9,10 @@ from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import KeyCheck
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.logs import findings, job_links, merging
-from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.spec import Spec
+from tests.support.answers import scan_log
 from tests.support.live_facts import IDLE, MAILS, WORKER, make_running_server, queue
 
 pytestmark = pytest.mark.pure

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from sturdis.health.doctor import clients, problems
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.logs import findings, kinds, merging
-from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.health.doctor.rules.advice import mark_resolved
 from sturdis.model.bullmq.connection import SOCKET_TIMEOUT_SECONDS
 from sturdis.model.commands import Commands
@@ -16,7 +15,7 @@ from sturdis.model.explanation import Likelihood
 from sturdis.model.report import Severity
 from sturdis.model.steps import DATA_LOSS_MARKER
 from tests.documents import ROOT
-from tests.support.answers import build_log_entry
+from tests.support.answers import build_log_entry, scan_log
 
 pytestmark = pytest.mark.pure
 

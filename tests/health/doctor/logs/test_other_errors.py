@@ -2,9 +2,9 @@
 
 import pytest
 
-from sturdis.cli.doctor import diagnoses
+from sturdis.cli.doctor.report import format_report
 from sturdis.health.doctor.logs import findings
-from sturdis.health.doctor.logs.scan import scan_log
+from tests.support.answers import scan_log
 
 pytestmark = pytest.mark.pure
 
@@ -70,7 +70,7 @@ def test_reports_application_errors_by_signature(line, signature):
     result = diagnose_log(f"{HEALTHY}{line}\n")
     assert [error.signature for error in result.other_errors] == [signature]
     assert result.exit_status == 3
-    assert "no problems" not in diagnoses.format_report(result, verbose=False).lower()
+    assert "no problems" not in format_report(result, verbose=False).lower()
 
 
 def test_most_frequent_errors_come_first():
@@ -148,7 +148,7 @@ def test_shows_a_warning_only_if_it_repeats(template):
     lines = [template % f"pool is busy for user {n} password=hunter" for n in range(5)]
     assert "pool" not in repr(diagnose_log("\n".join(lines[:4])))
     result = diagnose_log(5 * HEALTHY + "\n".join(lines))
-    screen = diagnoses.format_report(result, verbose=False)
+    screen = format_report(result, verbose=False)
     assert '"pool is busy for user *' in screen
     assert "punycode" not in screen
     assert "hunter" not in repr(result)

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sturdis.health.doctor.logs import findings, text
-from sturdis.health.doctor.logs.scan import scan_log
+from tests.support.answers import scan_log
 from tests.support.running import extract_commands
 
 pytestmark = pytest.mark.pure

@@ -12,9 +12,9 @@ import redis
 
 from sturdis.access.local import binaries, ports
 from sturdis.health.doctor.logs import findings, kinds, run
-from sturdis.health.doctor.logs.scan import scan_log
 from tests import tiers
 from tests.support import SUPPORT
+from tests.support.answers import scan_log
 from tests.support.running import sturdis, with_sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.tls_servers import Authority, start_tls_server

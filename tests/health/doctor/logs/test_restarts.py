@@ -7,9 +7,8 @@ import pytest
 
 from sturdis.health.doctor.logs import findings
 from sturdis.health.doctor.logs.confirm import CurrentServerState
-from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.model.commands import DEFAULT_COMMANDS
-from tests.support.answers import render_output
+from tests.support.answers import render_output, scan_log
 
 pytestmark = pytest.mark.pure
 

@@ -8,12 +8,11 @@ import redis
 
 from sturdis.health.doctor import clients
 from sturdis.health.doctor.logs import confirm, evidence, findings, kinds, timeline
-from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.health.verify.checks.server_errors import ADVICE_BY_ERROR
 from sturdis.model import providers, servers
 from sturdis.model.steps import render_steps
 from tests.documents import ROOT
-from tests.support.answers import build_log_entry
+from tests.support.answers import build_log_entry, scan_log
 
 pytestmark = pytest.mark.pure
 

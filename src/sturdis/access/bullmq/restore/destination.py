@@ -20,18 +20,16 @@ from sturdis.access.bullmq.export_format import (
     QueueLine,
     SchedulerLine,
     get_priority,
-    to_bytes,
 )
 from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.bullmq.reader import DEDUPLICATION, EXTRA_KEY_SUFFIXES
-from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
-from sturdis.model.bullmq.text import parse_number
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import Command, ErrorReply, Reply, as_int, as_text, decode_strings
 from sturdis.model.slots import extract_hash_tag
 
@@ -76,54 +74,6 @@ _SIMPLIFIED_VERDICTS = {
     "unmarked": "before",
     "unscored": "present",
 }
-
-
-class SavedJob(Struct, frozen=True):
-    """A saved job in the format that the restore scripts expect."""
-
-    queue: Queue
-    state: str
-    release: int
-    id: bytes
-    place: bytes
-    keys: dict[bytes, list[bytes]]
-    """The flattened content of each of its keys, by key suffix, or under `DEDUPLICATION`."""
-    file: bytes
-    """The ID of the export file containing the job."""
-
-    @classmethod
-    def from_line(cls, line: JobLine) -> "SavedJob":
-        """Convert a line of an export file."""
-        keys = {b"": _flatten_pairs(line.fields.items())}
-        for name, end in _PARTS.items():
-            if values := getattr(line, name):
-                keys[end] = [*map(to_bytes, values)]
-        job, position, file = map(to_bytes, (line.id, line.place, line.file))
-        return cls(
-            queue=get_line_queue(line),
-            state=line.state,
-            release=line.major or line.release or 0,
-            id=job,
-            place=position,
-            keys=keys,
-            file=file,
-        )
-
-    @property
-    def fields(self) -> dict[bytes, bytes]:
-        """The fields of the job's hash."""
-        flat = self.keys[b""]
-        return dict(zip(flat[::2], flat[1::2], strict=True))
-
-    @property
-    def priority(self) -> float:
-        """The job's priority, or 0 if it has none."""
-        return parse_number(self.fields.get(b"priority"))
-
-    @property
-    def mark(self) -> bytes:
-        """The `ID@TIMESTAMP` field that marks the job as restored. Empty for finished jobs."""
-        return b"" if self.state in FINISHED_STATES else self.id + b"@" + self.fields[b"timestamp"]
 
 
 class RestoreEntry(Struct, frozen=True):

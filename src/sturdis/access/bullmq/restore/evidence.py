@@ -5,12 +5,13 @@ file that those jobs were unchanged.
 """
 
 from sturdis.access.bullmq import events, history
-from sturdis.access.bullmq.export_format import SORTED_SET_STATES, JobLine, to_bytes
+from sturdis.access.bullmq.export_format import SORTED_SET_STATES, JobLine
 from sturdis.access.bullmq.restore.destination import DestinationQueue, RestoreEntry
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.changes import merge_events
+from sturdis.model.bullmq.text import to_bytes
 
 _STATES_BY_EVENT = {
     "waiting": ("waiting", "paused", "prioritized"),

@@ -25,7 +25,6 @@ from sturdis.access.bullmq.export_format import (
     QueueRecord,
     SchedulerLine,
     is_history,
-    to_bytes,
 )
 from sturdis.access.bullmq.lists import ListScanner
 from sturdis.access.bullmq.restore import evidence, held_ids, stuck
@@ -43,6 +42,7 @@ from sturdis.access.redis.client import execute_pipeline
 from sturdis.model.bullmq.failures import INTERRUPTED_MESSAGE
 from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_bytes
 
 Verdict = Literal[
     "back", "staged", "unplaced", "present", "before", "conflict", "duplicate", "kept", "uncertain"

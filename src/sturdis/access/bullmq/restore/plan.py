@@ -23,7 +23,6 @@ from sturdis.access.bullmq.export_format import (
     KeyLine,
     QueueRecord,
     SchedulerLine,
-    to_bytes,
 )
 from sturdis.access.bullmq.restore.conflicts import (
     Conflict,
@@ -49,6 +48,7 @@ from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)

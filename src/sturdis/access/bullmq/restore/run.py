@@ -14,7 +14,6 @@ from sturdis.access.bullmq.export_format import (
     QueueRecord,
     SchedulerLine,
     is_history,
-    to_bytes,
 )
 from sturdis.access.bullmq.restore import plan, wait_list
 from sturdis.access.bullmq.restore.conflicts import Conflict
@@ -35,6 +34,7 @@ from sturdis.access.bullmq.restore.targets import JobRestoreOptions
 from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue, iter_queue_lines
 from sturdis.access.redis import keyspace
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_bytes
 
 _FINISHED_CONDITION = "state IN ('completed', 'failed')"
 _IN_LIST_CONDITION = f"state IN {LIST_STATES}"

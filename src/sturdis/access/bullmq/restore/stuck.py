@@ -6,7 +6,7 @@ Workers go on with the keys that remain, so the saved state alone is not enough 
 from collections.abc import Iterator, Mapping, Sequence
 
 from sturdis.access.bullmq import events, rules
-from sturdis.access.bullmq.export_format import JobLine, SchedulerLine, to_bytes
+from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
 from sturdis.access.bullmq.restore.destination import DestinationQueue
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import (
@@ -19,6 +19,7 @@ from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.changes import JobChange, merge_events
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import Command, as_int
 
 CHILDLESS = "childless"

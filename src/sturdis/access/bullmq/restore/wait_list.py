@@ -11,7 +11,6 @@ import secrets
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from sturdis.access.bullmq.export_format import to_bytes, to_text
 from sturdis.access.bullmq.lists import ListScanner
 from sturdis.access.bullmq.restore.destination import (
     Action,
@@ -21,6 +20,7 @@ from sturdis.access.bullmq.restore.destination import (
 )
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
+from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Reply, as_byte_strings, as_int
 
 SCHEMA = """

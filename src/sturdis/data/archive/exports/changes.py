@@ -43,7 +43,7 @@ from sturdis.data.archive.exports.live import QueueFingerprint
 from sturdis.data.archive.exports.previous_export_index import PreviousExportIndex
 from sturdis.data.archive.exports.records import ExportQueueState
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.layout import KeyRole
+from sturdis.model.bullmq.keys import KeyRole
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.queues import export_index, export_run

@@ -7,6 +7,7 @@ from pathlib import Path
 from sturdis.access import temp_server
 from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.export_format import ORPHANED
+from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.local import binaries, clock
 from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
@@ -101,7 +102,7 @@ def _temporary_server(
 def _restore_and_compare(
     conn: RedisConnection, path: Path, record: ExportRecord, checkpoint: Checkpoint
 ) -> Iterator[str]:
-    saved = restore.read_summary(path)
+    saved = read_summary(path)
     yield from saved.gaps
     yield from (f"line {number}: {cause}" for number, cause in saved.causes.items())
     version = 0 if all(saved.releases.values()) else DEFAULT_BULLMQ_VERSION

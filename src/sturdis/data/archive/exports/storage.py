@@ -189,12 +189,6 @@ def _read_marker(store: Store) -> bytes:
     return marker
 
 
-def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
-    """Upload an export file and return its size and hash. Call `write_record` to commit it."""
-    stream = upload_whole(store, time_ms, chunks)
-    return stream.size, stream.sha256
-
-
 def upload_whole(store: Store, time_ms: int, chunks: Iterable[bytes]) -> segments.SnapshotUpload:
     """Like `upload`, but the result also has the compressed size."""
     encryption.adopt_keys(store, EXPORTS_MARKER, time_ms)

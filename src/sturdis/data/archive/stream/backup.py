@@ -35,8 +35,13 @@ from sturdis.data.archive.interface import (
 )
 from sturdis.data.archive.layout import Chain, StreamSegment, format_time_ms
 from sturdis.data.archive.losses import SINGLE_QUEUE_CAUSES, QuietLoss
-from sturdis.data.archive.prune import DAY_MS, ExpiredObjects
-from sturdis.data.archive.status import belongs_to_server, check_status, suggest_cluster_backup
+from sturdis.data.archive.prune import DAY_MS, ExpiredObjects, prune
+from sturdis.data.archive.status import (
+    StreamStatus,
+    belongs_to_server,
+    check_status,
+    suggest_cluster_backup,
+)
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, inventory
@@ -144,7 +149,7 @@ class StreamBackup:
         return add_restore_history(result, self.store, server, use)
 
     def _measure_flush_coverage(
-        self, status: run.StreamStatus, conn: RedisConnection, use: StatusPurpose
+        self, status: StreamStatus, conn: RedisConnection, use: StatusPurpose
     ) -> FlushCoverage:
         if status.chain is None or status.faults:
             return FlushCoverage()
@@ -209,7 +214,7 @@ class StreamBackup:
         )
 
     def _find_quiet_losses(
-        self, status: run.StreamStatus, server: ConnectedServer, conn: RedisConnection
+        self, status: StreamStatus, server: ConnectedServer, conn: RedisConnection
     ) -> list[QuietLoss]:
         """Return recent deletions that trigger no alert and have not been restored."""
         since_ms = clock.now_ms() - QUIET_LOSS_LOOKBACK_MS
@@ -295,7 +300,7 @@ class StreamBackup:
         self, days: float, confirm: Callable[[ExpiredObjects], None], *, dry_run: bool
     ) -> PruneResult:
         """See `Backup.prune`."""
-        expired = run.prune(self.address, days, confirm, dry_run=dry_run)
+        expired = prune(self.address, days, confirm, dry_run=dry_run)
         loss = expired.held_by
         if loss is None:
             return PruneResult(expired, [])
@@ -315,7 +320,7 @@ class StreamBackup:
         return damage.recording_damage(self.store)
 
 
-def _iter_summary_rows(status: run.StreamStatus) -> Iterator[tuple[str, str]]:
+def _iter_summary_rows(status: StreamStatus) -> Iterator[tuple[str, str]]:
     if status.chain is not None and status.chain.server:
         age = units.format_duration(run.age_seconds(status.chain.end_ms))
         yield "Last write", f"{age} ago ({format_time_ms(status.chain.end_ms)})"

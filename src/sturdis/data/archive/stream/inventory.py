@@ -39,17 +39,6 @@ class ArchivedChain(Struct, frozen=True):
     """Known problems that prevent restoring the chain's latest point."""
 
 
-def list_chains(address: str) -> tuple[ArchivedChain, ...]:
-    """List a backup's chains, oldest first.
-
-    Raises:
-        UsageError: `usage.store`.
-        ArchiveError: `archive.none`, `archive.foreign` or `archive.store`.
-    """
-    store = open_store(address)
-    return tuple(describe(store, chain) for chain in segments.load_chains(store))
-
-
 def describe(store: Store, chain: Chain) -> ArchivedChain:
     """Summarize a chain from its object names, first snapshot record and last segment."""
     size = sum(stored.size for stored in chain.segments)

@@ -9,7 +9,7 @@ from msgspec import Struct
 from sturdis.data.archive import layout
 from sturdis.data.archive.layout import StreamSegment
 from sturdis.model.aof import resp
-from sturdis.model.bullmq.layout import PART_TYPES
+from sturdis.model.bullmq.keys import PART_TYPES
 
 NON_WRITE_COMMANDS = frozenset((b"PING", b"PUBLISH", b"REPLCONF", b"SELECT", b"SPUBLISH"))
 """Commands that do not modify data. They are only stored alongside a write."""
@@ -174,15 +174,3 @@ def parse_commands(body: bytes) -> Iterator[StreamCommand]:
 def has_flush(body: bytes) -> bool:
     """Return whether a segment might contain a flush. About 100x faster than parsing."""
     return _FLUSH_PATTERN.search(body) is not None
-
-
-def find_last_flush(body: bytes) -> int | None:
-    """Return the offset of the last flush (or its transaction), or None if not found."""
-    if not has_flush(body):
-        return None
-    flushes = [
-        command.start
-        for command in parse_commands(body)
-        if command.name in (b"FLUSHALL", b"FLUSHDB")
-    ]
-    return flushes[-1] if flushes else None

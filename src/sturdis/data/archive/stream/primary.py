@@ -15,7 +15,6 @@ from sturdis.access.timing import TimedRequest
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import replies, servers
 from sturdis.model.address import Address
-from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.running_command import suggest_archive
 from sturdis.text.logs import Logger
 
@@ -43,11 +42,6 @@ IDLE_CHECK_SECONDS = 15.0
 RDB_HEADER_BYTES = 1024
 """Number of leading snapshot bytes to search for auxiliary fields."""
 
-USE_EXPORTS_HINT = (
-    "use export mode, which backs up the queues without replication:\n"
-    f"  {DEFAULT_COMMANDS.sturdis('archive', 'run', '--exports', 'TARGET', 'STORE')}"
-)
-"""The released form of `suggest_export_mode`, with placeholders."""
 
 _STREAM_DB_PATTERN = re.compile(
     rb"\xfa\x0erepl-stream-db(?:\xc0(.)|\xc1(..)|\xc2(....))", re.DOTALL
@@ -69,10 +63,6 @@ class FullResync(Struct, frozen=True):
 
     history: str
     offset: int
-
-
-Anew = FullResync
-"""Backward-compatible alias for `FullResync`."""
 
 
 def count_keys(info: Mapping[str, str]) -> int:

@@ -25,10 +25,6 @@ def oldest_snapshot_to_keep(
     return first, [position for position in first.snapshots if position.time_ms <= until_ms][-1]
 
 
-needed = oldest_snapshot_to_keep
-"""Backward-compatible alias for `oldest_snapshot_to_keep`."""
-
-
 def find_expired_objects(
     names: Sequence[str], chains: Sequence[Chain], until_ms: int
 ) -> tuple[str, ...]:

@@ -4,26 +4,12 @@ import re
 
 from sturdis.data.archive.stream.parsing import (
     NON_WRITE_COMMANDS,
-    StreamCommand,
     StreamError,
-    find_last_flush,
-    parse_commands,
 )
 from sturdis.model.aof import resp
 
 MAX_NON_WRITE_BYTES = 256 << 10
 """Size at which a segment is flushed even if it only has non-writes such as PING or PUBLISH."""
-
-__all__ = [
-    "MAX_NON_WRITE_BYTES",
-    "NON_WRITE_COMMANDS",
-    "ReplicationBuffer",
-    "StreamCommand",
-    "StreamError",
-    "encode_select",
-    "find_last_flush",
-    "parse_commands",
-]
 
 
 class ReplicationBuffer:

@@ -11,12 +11,12 @@ from sturdis.access.bullmq.export_format import (
     QueueLine,
     QueueRecord,
     SchedulerLine,
-    to_bytes,
 )
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey, find_conflicting_flow_jobs
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_bytes
 
 WORKER_CLOCK_ERROR_MS = 2_000
 """Allowance for clock skew, since workers use their own clocks to decide when a job is due."""

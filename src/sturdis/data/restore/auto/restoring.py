@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import history, restore_file, scripts
-from sturdis.access.bullmq.export_format import JobLine, to_bytes
+from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore.conflicts import Conflict, has_generated_id
 from sturdis.access.bullmq.rules import RestorePolicy, is_added_later
 from sturdis.access.connect.connected_server import ConnectedServer
@@ -31,6 +31,7 @@ from sturdis.data.restore.queues.run import create_source, mark_restored
 from sturdis.errors import ServerError, TargetError
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.queues import FINISHED_STATES
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.queues import restore
 
 PROGRESS_INTERVAL_MS = 5_000

@@ -9,7 +9,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import history, rules
-from sturdis.access.bullmq.export_format import JobLine, is_in_flow, to_bytes
+from sturdis.access.bullmq.export_format import JobLine, is_in_flow
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import client, keyspace
@@ -26,6 +26,7 @@ from sturdis.data.restore.queues.outcomes import BlindSpot, QueueRestoreOutcome,
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import address
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import as_int
 
 EarlierRestore = Literal["none", "possible", "here"]

@@ -17,8 +17,6 @@ from sturdis.access.bullmq.export_format import (
     QueueRecord,
     SchedulerLine,
     get_priority,
-    to_bytes,
-    to_text,
 )
 from sturdis.access.bullmq.restore import job_comparison, stuck
 from sturdis.access.bullmq.restore.conflicts import Conflict, has_generated_id
@@ -41,6 +39,7 @@ from sturdis.data.restore.queues.export_parts import ExportPart, SeenJobs
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
 from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_int
 
 SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"

@@ -6,16 +6,13 @@ from collections.abc import Collection, Sequence
 from msgspec import Struct
 
 from sturdis.access.bullmq import rules
-from sturdis.access.bullmq.export_format import (
-    JobLine,
-    SchedulerLine,
-    to_bytes,
-)
+from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
 from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
 from sturdis.data.archive.exports.settled import SettledJobs
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues.flush_baseline import FlushBaseline
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
 
 
 class ExportPart(Struct, frozen=True):

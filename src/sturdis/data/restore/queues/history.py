@@ -25,8 +25,6 @@ from sturdis.access.bullmq.export_format import (
     QueueLine,
     QueueRecord,
     SchedulerLine,
-    to_bytes,
-    to_text,
 )
 from sturdis.data.archive.stream.loss.deletions import Kind, list_unqueued_jobs
 from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
@@ -44,9 +42,15 @@ from sturdis.data.restore.queues.job_records import (
 from sturdis.data.restore.queues.untraced import UntracedJobs
 from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.events import STARTED_STATES
-from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES
-from sturdis.model.bullmq.layout import KeyRole
+from sturdis.model.bullmq.keys import (
+    BULLMQ_ONLY_SUFFIXES,
+    PART_TYPES,
+    QUEUE_KEYS,
+    RESERVED_SUFFIXES,
+    KeyRole,
+)
 from sturdis.model.bullmq.queues import FINISHED_STATES
+from sturdis.model.bullmq.text import to_bytes, to_text
 
 _STATE_BY_KEY = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
     name.encode(): name for name in SORTED_SET_STATES
@@ -642,7 +646,7 @@ class QueueReplayState:
         part = b""
         # Queue key names such as `limiter` are valid job IDs if the queue does not use those keys.
         if b"timestamp" in names and (
-            suffix in layout.QUEUE_KEYS or layout.classify(suffix).role not in _NON_JOB_ROLES
+            suffix in QUEUE_KEYS or layout.classify(suffix).role not in _NON_JOB_ROLES
         ):
             timestamp = args[3 + 2 * names.index(b"timestamp")]
             if job is None or job.timestamp != timestamp:
@@ -659,7 +663,7 @@ class QueueReplayState:
         elif job is None:
             # The key may be a part of a job, such as `ID:logs`.
             owner, _colon, part = suffix.rpartition(b":")
-            job = self.jobs.get(owner) if to_text(part) in layout.PART_TYPES else None
+            job = self.jobs.get(owner) if to_text(part) in PART_TYPES else None
         if job and not part and b"deid" in names:
             job.deduplication_id = args[3 + 2 * names.index(b"deid")]
             self._replace_duplicates(job)

@@ -17,7 +17,6 @@ from sturdis.access.bullmq.export_format import (
     QueueLine,
     QueueRecord,
     SchedulerLine,
-    to_text,
 )
 from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.data.restore.queues.history import QueueReplayState
@@ -32,6 +31,7 @@ from sturdis.data.restore.queues.job_records import (
 from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_text
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from sturdis.access.bullmq.export_format import to_text
 from sturdis.access.bullmq.rules import RESTORABLE_DECISIONS, RestorePolicy
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
@@ -29,6 +28,7 @@ from sturdis.data.restore.queues.job_records import DeletedJob
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import SearchResult
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_text
 
 BATCH_SIZE = 1000
 

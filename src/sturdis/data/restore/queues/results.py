@@ -9,10 +9,11 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_format import JobLine, QueueRecord, to_bytes, to_text
+from sturdis.access.bullmq.export_format import JobLine, QueueRecord
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.layout import StreamSegment
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteUnit, parse_units
+from sturdis.model.bullmq.text import to_bytes, to_text
 
 ChildKey = tuple[int, bytes]
 """A job's (database, key) pair."""

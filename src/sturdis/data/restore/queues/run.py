@@ -21,8 +21,6 @@ from sturdis.data.restore.queues.outcomes import (
 )
 from sturdis.model.bullmq.queues import Queue
 
-__all__ = ["LostJobSource", "QueueRestoreRequest", "create_source", "mark_restored", "mark_skipped"]
-
 
 class LostJobSource(Protocol):
     """Finds lost jobs for one backup mode, without modifying the live server.

@@ -17,14 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_file import TMPDIR_ADVICE, ExportFile
-from sturdis.access.bullmq.export_format import (
-    ExportSource,
-    JobLine,
-    QueueLine,
-    QueueRecord,
-    to_bytes,
-    to_text,
-)
+from sturdis.access.bullmq.export_format import ExportSource, JobLine, QueueLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper, JobKey
 from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.local import clock
@@ -62,6 +55,7 @@ from sturdis.data.restore.queues.outcomes import (
 from sturdis.data.restore.queues.replay import StreamReplay, TempServerFactory, list_all_queues
 from sturdis.data.restore.queues.results import ChildResults
 from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.bullmq.text import to_bytes, to_text
 
 _QUEUE_KEY_PATTERN = re.compile(rb":(?:id|meta|wait)\r\n")
 

@@ -5,10 +5,11 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from sturdis.access.bullmq import rules
-from sturdis.access.bullmq.export_format import JobLine, QueueLine, QueueRecord, to_bytes
+from sturdis.access.bullmq.export_format import JobLine, QueueLine, QueueRecord
 from sturdis.data.archive import rollbacks
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.rollbacks import PreRestartJob, Presence, identify_job
+from sturdis.model.bullmq.text import to_bytes
 
 
 class UntracedJobs(Struct):

@@ -24,8 +24,9 @@ from sturdis.model.render import (
     workload,
     yamltext,
 )
-from sturdis.model.spec import Memory, Spec, Thresholds, Toleration
+from sturdis.model.spec import Memory, Spec, Thresholds
 from sturdis.model.spec.failover import Failover
+from sturdis.model.spec.pod import Toleration
 from sturdis.text import units
 
 LIMIT_MARKER = 1_234_567_891

@@ -5,13 +5,12 @@ Each server has an ordinary data folder, and each sentinel a folder with its sen
 """
 
 import secrets
-import shutil
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
-from sturdis.access.local import data_folder, files, passwords, ports, replication_position
+from sturdis.access.local import data_folder, files, passwords, ports
 from sturdis.access.local.data_folder import AOF_FOLDER
 from sturdis.errors import AccessError, DataError, SpecError
 from sturdis.model import formats
@@ -28,11 +27,6 @@ SENTINEL_COUNT = 3
 
 SENTINEL_PORT_OFFSET = 20_000
 """Offset from a server's port to its sentinel's port, as in 6379 and 26379."""
-
-REPLICAOF_PATTERN = replication_position.REPLICAOF_PATTERN
-
-FORMER_MASTER_DIR = "former-master"
-"""Subdirectory where older Sturdis versions kept a demoted master's data."""
 
 
 class GroupLayout(Struct, frozen=True):
@@ -170,20 +164,3 @@ def get_or_create_password(path: Path, wanted: str | None) -> str:
             do="run the command again without --password-file",
         )
     return password
-
-
-def move_data_aside(folder: Path) -> None:
-    """Move a former master's data aside, so that it can start as an empty replica.
-
-    Data that was set aside earlier is deleted.
-
-    Raises:
-        DataError: `data.not_writable`.
-    """
-    parts = folder / AOF_FOLDER
-    backup = folder / FORMER_MASTER_DIR
-    with data_folder.translate_os_errors(folder):
-        if parts.exists():
-            shutil.rmtree(backup, ignore_errors=True)
-            backup.mkdir(mode=0o700)
-            parts.rename(backup / AOF_FOLDER)

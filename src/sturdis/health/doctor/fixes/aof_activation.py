@@ -164,7 +164,7 @@ class _AofEnabler:
             snapshot=host.old_snapshot,
             keys=_count_keys(info),
             free=host.disk_free if isinstance(host.disk_free, int) else None,
-            neighbours=find_neighbours(int(info["process_id"]), config, "", self.address),
+            neighbours=find_neighbours(int(info["process_id"]), config, ""),
             is_snapshot_own=has_written_snapshot(info),
         )
         # After a FLUSHDB or an eviction, the server's own snapshot is the only copy of some keys.

@@ -25,8 +25,6 @@ from sturdis.text.units import pluralize
 DEFAULT_PAUSE_SECONDS = 10.0
 """Default write pause limit. Increased to twice the rewrite duration if that is longer."""
 
-MAX_PAUSE_SECONDS = 120.0
-"""Unused, and kept because it was released. A fixed limit ends the pause during a long rewrite."""
 
 AOF_MISCONF_PATTERN = re.compile(r"MISCONF .*\bAOF\b")
 """Matches the error for a failed AOF write (Redis 7.0 to 8.0, Valkey 8.1 to 9.1). The MISCONF

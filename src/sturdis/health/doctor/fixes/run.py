@@ -5,7 +5,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
-from sturdis.access.connect.server import ConnectedServer, open_server
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.connect.server import open_server
 from sturdis.access.kubernetes import progress, rbac
 from sturdis.access.kubernetes.pod_problems import DeploymentState, find_problems
 from sturdis.access.kubernetes.progress import RolloutProgress

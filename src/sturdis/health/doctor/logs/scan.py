@@ -136,11 +136,6 @@ class LogScan:
         return len(self.logs) > 1
 
 
-def scan_log(chunks: Iterable[bytes], target: tuple[str, int] | None = None) -> LogScan:
-    """Scan a single log for errors. See `scan_logs`."""
-    return scan_logs([("the log", chunks)], target)
-
-
 def scan_logs(
     logs: Iterable[tuple[str, Iterable[bytes]]], target: tuple[str, int] | None = None
 ) -> LogScan:

@@ -125,8 +125,6 @@ def _update_taints(
             return
 
 
-ANSWER_SECONDS = reachability.EXPORTER_TIMEOUT_SECONDS
-
 NODE_NAME_FIELD = "spec.nodeName"
 
 

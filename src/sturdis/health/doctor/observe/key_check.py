@@ -14,7 +14,8 @@ from sturdis.health.doctor.observe.shared_server import complete_check
 from sturdis.model import providers
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.facts import Unavailable
-from sturdis.queues.check.run import CheckBudget, can_measure_memory, check
+from sturdis.queues.check.database import CheckBudget
+from sturdis.queues.check.run import can_measure_memory, check
 
 DEFAULT_CHECK_BUDGET = CheckBudget(seconds=6, keys=25_000)
 """Time and key limits for running `queues check` as part of `doctor`."""

@@ -29,7 +29,6 @@ from sturdis.health.doctor.facts import (
     StuckQueueTimes,
 )
 from sturdis.health.doctor.observe import history as observe_history
-from sturdis.health.doctor.observe.history import PTTL_KEY_MISSING as PTTL_KEY_MISSING  # noqa: PLC0414  released here
 from sturdis.health.doctor.observe.history import parse_pttl
 from sturdis.health.doctor.observe.outcomes import BullEventListener, add_outcomes
 from sturdis.health.doctor.rules.advice import join_sentences
@@ -37,7 +36,7 @@ from sturdis.model import providers
 from sturdis.model.bullmq import identity, keys
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.failures import format_error_line
-from sturdis.model.bullmq.keys import STATES, HighestJobIds, is_marker
+from sturdis.model.bullmq.keys import HighestJobIds, is_marker
 from sturdis.model.bullmq.queues import (
     FINISHED_STATES,
     Queue,
@@ -87,15 +86,9 @@ WAITING_SAMPLE_SIZE = 200
 FINISHED_SAMPLE_SIZE = 10
 """Number of recent job IDs to read from each of the completed and failed sets."""
 
-COMPARISONS = 2_000_000
-"""Unused. Kept for backward compatibility, as are `LISTS` and `SORTED`."""
 
 OVERDUE_MS = OVERDUE_SECONDS * 1000
 
-LISTS = ("wait", "paused", "active")
-"""Job states stored as Redis lists, in lifecycle order."""
-
-SORTED = tuple(state.part for state in STATES if state.count == "ZCARD")
 
 LEGACY_REPEAT_KEY_PATTERN = re.compile(r"[^:]*:[^:]*:\d*:[^:]*:(?:.* .*|\d+)", re.ASCII)
 """Matches a pre-BullMQ 6 repeatable job key: name, ID, end date, time zone, and pattern or
@@ -121,11 +114,6 @@ def search(
         known=known,
         least_step=budget.clamp_page_size(conn, KEYS_PER_SCAN),
     )
-
-
-def find_queues(conn: RedisConnection) -> list[FoundQueues]:
-    """Return the queues found in each database, without coverage information."""
-    return list(search(conn).databases)
 
 
 def describe_skipped(

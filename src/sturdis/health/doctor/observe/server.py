@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.search import QueueSearchResult
-from sturdis.access.connect.server import ConnectedServer, connect_resolved
+from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock, data_folder, process
 from sturdis.access.redis import budget, client
 from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
@@ -55,7 +55,6 @@ from sturdis.model.facts import (
 )
 from sturdis.model.replies import Command, ErrorReply, Reply, as_text
 from sturdis.model.spec import Spec
-from sturdis.model.target import ResolvedTarget
 
 SAMPLE_INTERVAL_SECONDS = 2.0
 """Sampling interval. This is long enough because an idle worker fetches a job within milliseconds
@@ -446,11 +445,6 @@ def _parse_latencies(reply: Reply, now: int) -> dict[str, Latency]:
             case (name, int() as timestamp, int() as last, int() as max_ms, *_more):
                 latencies[as_text(name)] = Latency(now - timestamp, last, max_ms)
     return latencies
-
-
-def connect_and_inspect(found: ResolvedTarget, *, has_spec: bool) -> InspectedServer:
-    """Connect to a resolved target and collect its facts."""
-    return inspect_server(connect_resolved(found), has_spec=has_spec)
 
 
 def inspect_server(

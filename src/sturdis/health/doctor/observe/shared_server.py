@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq.search import QueueSearchResult
 from sturdis.access.redis.client import RedisConnection
-from sturdis.queues.check.run import CheckBudget, QueueCheckReport, check
+from sturdis.queues.check.database import CheckBudget
+from sturdis.queues.check.run import QueueCheckReport, check
 
 MAX_KEYS = 500_000
 """On a larger server, another scan would take too long."""

@@ -221,12 +221,6 @@ def _diagnose_other_errors(activity: ServerActivity, commands: Commands) -> Iter
         )
 
 
-def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield a diagnosis for each kind of error that occurred between the samples."""
-    yield from (diagnosis for _code, diagnosis in _diagnose_rising_errors(activity, commands))
-    yield from _diagnose_missing_scripts(activity, commands)
-
-
 def merge_error_rates(
     found: Sequence[Diagnosis], activity: ServerActivity, commands: Commands
 ) -> list[Diagnosis]:

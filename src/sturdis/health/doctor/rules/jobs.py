@@ -32,13 +32,11 @@ from sturdis.health.doctor.rules import (
     worker_time,
 )
 from sturdis.health.doctor.rules.advice import (
-    MAX_IDS_SHOWN,
     format_ids,
     format_key_command,
     queue_command,
     suggest_start,
 )
-from sturdis.health.doctor.rules.outcomes import CRITICAL_FAILURE_PERCENT, MAX_FAILURE_AGE_SECONDS
 from sturdis.model import replies
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
@@ -54,13 +52,6 @@ from sturdis.text.units import make_printable, pluralize
 
 logger = Logger(__name__)
 
-__all__ = [
-    "CRITICAL_FAILURE_PERCENT",
-    "MAX_FAILURE_AGE_SECONDS",
-    "MAX_IDS_SHOWN",
-    "collect_queue_notes",
-    "diagnose_queues",
-]
 
 CRASH_SYMPTOMS = get_ids_with_trait(FindingTrait.CRASH_SYMPTOM)
 

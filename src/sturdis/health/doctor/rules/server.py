@@ -61,16 +61,8 @@ from sturdis.text.units import human_bytes, pluralize
 FREE_WARN_PERCENT = 20
 FREE_FAIL_PERCENT = 5
 
-CRITICAL, SERIOUS, MINOR = Severity
-
-
-Refusal = server_errors.ServerErrorAdvice
-REFUSALS = server_errors.ADVICE_BY_ERROR
-FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT_ADVICE
-RETRY_LOOP = client_errors.RETRY_LOOP_ERROR_RATE
-TOO_MANY_CLIENTS = client_errors.TOO_MANY_CLIENTS
-diagnose_error_rates = client_errors.diagnose_error_rates
-"""Backward-compatible aliases. See `client_errors` and `server_errors`."""
+CRITICAL = Severity.CRITICAL
+SERIOUS = Severity.SERIOUS
 
 
 def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -81,7 +73,7 @@ def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 def diagnose_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     """Yield the problems that can be detected from a single sample of a server."""
-    if isinstance(facts.ping, Unavailable) and TOO_MANY_CLIENTS in facts.ping.reason:
+    if isinstance(facts.ping, Unavailable) and client_errors.TOO_MANY_CLIENTS in facts.ping.reason:
         yield client_errors.diagnose_max_clients(facts.ping.reason, facts.commands)
     yield from client_errors.diagnose_pause(facts)
     if not is_cache(facts):

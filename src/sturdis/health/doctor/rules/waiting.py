@@ -16,9 +16,6 @@ from sturdis.health.doctor.rules.advice import (
 )
 from sturdis.health.doctor.rules.workers import (
     FREE_MEMORY_FIRST_ADVICE,
-    MAX_RECONNECT_SECONDS,
-    MAX_WORKERS_SHOWN,
-    STALLED_INTERVAL_SECONDS,
 )
 from sturdis.model.bullmq.queues import parse_pause
 from sturdis.model.causes import Candidate, assess_causes, select_facts
@@ -26,15 +23,6 @@ from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
 from sturdis.model.steps import Effect, collect_steps, make_step
 from sturdis.text.units import format_duration, pluralize
-
-__all__ = [
-    "FREE_MEMORY_FIRST_ADVICE",
-    "LONG_WAIT_SECONDS",
-    "MAX_RECONNECT_SECONDS",
-    "MAX_WORKERS_SHOWN",
-    "STALLED_INTERVAL_SECONDS",
-    "diagnose_waiting_jobs",
-]
 
 LONG_WAIT_SECONDS = 600
 """How long a rate limit or busy workers may block jobs before a note becomes a finding."""

@@ -279,10 +279,6 @@ def _get_expected_settings(spec: Spec) -> list[tuple[str, str]]:
     ]
 
 
-OTHERS = ("disable-thp", "enable-protected-configs", "snapshot_cron")
-"""Unused, and kept for compatibility. Checks declare their settings in `Check.settings`."""
-
-
 def _is_omitted_by_provider(facts: ServerFacts, field: str) -> bool:
     """Return whether an INFO field is missing because the provider normally omits it."""
     is_expected = facts.provider is not None and field in facts.provider.info_omits

@@ -19,7 +19,6 @@ from sturdis.health.verify.checks.check import (
     get_info_field,
     get_info_int,
 )
-from sturdis.health.verify.checks.check import SKIPPED_DURING_PAUSE as SKIPPED_DURING_PAUSE  # noqa: PLC0414
 from sturdis.health.verify.checks.settings import (
     explain_hidden_settings,
     get_settings_location,

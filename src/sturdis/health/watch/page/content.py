@@ -16,7 +16,8 @@ from sturdis.health.watch.page.charts import TimeAxis, format_datetime
 from sturdis.health.watch.page.markup import render_section
 from sturdis.health.watch.page.style import SCRIPT, STATIC_PAGE_CSP, STYLE
 from sturdis.health.watch.page.trends import TrendCharts, build_mark
-from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS, WatchView
+from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS
+from sturdis.health.watch.view import WatchView
 from sturdis.text import pages
 from sturdis.text.pages import escape_text
 from sturdis.text.units import format_duration, truncate

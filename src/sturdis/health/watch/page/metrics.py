@@ -15,7 +15,7 @@ from sturdis.access.metrics.samples import (
 )
 from sturdis.errors import OutputError
 from sturdis.health.watch.history import HistoryDatabase
-from sturdis.health.watch.run import WatchView
+from sturdis.health.watch.view import WatchView
 from sturdis.model.bullmq.queues import RECENT_SECONDS, count_unfinished
 
 FINDING_METRIC = Metric(

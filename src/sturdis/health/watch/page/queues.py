@@ -7,7 +7,7 @@ from sturdis.health.watch.history import MemoryReading
 from sturdis.health.watch.page import markup
 from sturdis.health.watch.page.markup import UNKNOWN_HTML, QueueLink
 from sturdis.health.watch.page.status import HealthSummary
-from sturdis.health.watch.run import WatchView
+from sturdis.health.watch.view import WatchView
 from sturdis.text.units import format_duration, human_bytes
 
 TOTAL_COLUMNS = ("Waiting", "Active", "Failed/min", "Workers")

@@ -17,8 +17,10 @@ from sturdis.health.watch.history import (
 from sturdis.health.watch.observe import backup
 from sturdis.health.watch.page import content
 from sturdis.health.watch.rounds import CheckRound
-from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS, WatchView, resolve_watch_target
+from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS
 from sturdis.health.watch.state import default_state_dir
+from sturdis.health.watch.target import resolve_watch_target
+from sturdis.health.watch.view import WatchView
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 

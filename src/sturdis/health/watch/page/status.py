@@ -11,7 +11,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import get_finding_key, get_urgency, is_problem
 from sturdis.health.watch.page.charts import format_datetime
 from sturdis.health.watch.rounds import has_sampled_lists
-from sturdis.health.watch.run import WatchView
+from sturdis.health.watch.view import WatchView
 from sturdis.text.units import format_duration, pluralize
 
 STALE_GRACE_SECONDS = 120

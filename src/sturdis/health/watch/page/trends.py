@@ -11,7 +11,7 @@ from sturdis.health.watch.notices import is_problem
 from sturdis.health.watch.page import charts, markup, scales
 from sturdis.health.watch.page.charts import TimeAxis, TimelineMark
 from sturdis.health.watch.page.queues import format_memory_usage
-from sturdis.health.watch.run import WatchView
+from sturdis.health.watch.view import WatchView
 from sturdis.text.units import format_duration, human_bytes, truncate
 
 MAX_LANES = 8

@@ -6,7 +6,7 @@ processing whatever remains. All functions raise `RefusedError` if a read is rej
 
 from collections.abc import Sequence
 
-from sturdis.access.bullmq.export_format import SchedulerLine, to_bytes
+from sturdis.access.bullmq.export_format import SchedulerLine
 from sturdis.access.bullmq.restore import stuck
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
@@ -14,6 +14,7 @@ from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.model.bullmq.events import STARTED_STATES, event_sort_key
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import Command, Reply, as_int
 
 _HAS_CONTENT_SQL = "line IS NOT NULL AND mark = '' AND NOT is_removed"

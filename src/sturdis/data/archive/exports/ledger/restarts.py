@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import events
 from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
 from sturdis.access.local import clock
 from sturdis.data.archive import rollbacks
 from sturdis.data.archive.exports import live, storage
@@ -115,7 +116,7 @@ def _raise_cutoff(
     return replace(
         cutoff,
         kept_number=max(cutoff.kept_number, counter + 1),
-        kept_ms=clock.now_ms() + rollbacks.MAX_CLOCK_SKEW_MS if has_every_job else cutoff.kept_ms,
+        kept_ms=clock.now_ms() + MAX_CLOCK_SKEW_MS if has_every_job else cutoff.kept_ms,
     )
 
 

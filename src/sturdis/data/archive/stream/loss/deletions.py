@@ -26,8 +26,8 @@ from sturdis.data.archive.stream.parsing import (
     has_flush,
 )
 from sturdis.model.aof.resp import RESTORE_FLUSH_MARKER
-from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.layout import KeyRole, classify
+from sturdis.model.bullmq.keys import STATES, KeyRole
+from sturdis.model.bullmq.layout import classify
 from sturdis.model.bullmq.queues import FINISHED_STATES, queue_from_base
 from sturdis.model.bullmq.requeue_marks import REPAIRED_FIELD
 
@@ -543,11 +543,6 @@ class _EventBuilder(Struct):
     def has_ended(self, now_ms: int) -> bool:
         gap = PAUSE_GAP_MS if self.pause else BATCH_GAP_MS
         return not self.is_open or now_ms - self.last_ms > gap
-
-
-def iter_events(units: Iterable[WriteUnit], detector: DeletionDetector) -> Iterator[DeletionEvent]:
-    """Yield a chain's deletion events in order of start time."""
-    return group_traces(iter_traces(units, detector))
 
 
 def iter_traces(units: Iterable[WriteUnit], detector: DeletionDetector) -> Iterator[DeletionTrace]:

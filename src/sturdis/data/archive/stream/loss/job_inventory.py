@@ -565,7 +565,6 @@ def locate_missing_jobs(
     before: JobInventory,
     after: JobInventory,
     comparison: QueueGapComparison,
-    time_ms: int,
 ) -> None:
     """Update `comparison` with restart evidence from job IDs, for a queue without events."""
 
@@ -590,7 +589,6 @@ def locate_missing_jobs(
         is_missing = presence != "present" and not job.is_finished
         if is_missing and cutoff.locate(job.number, job.timestamp) != "kept":
             comparison.lacks_newer_job = True
-            comparison.lacks_future_job |= job.due_ms > max(time_ms, job.timestamp)
 
 
 def _iter_drained_jobs(

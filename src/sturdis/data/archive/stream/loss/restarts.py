@@ -51,9 +51,7 @@ class RestartGap:
             total_growth += max(0, growth)
             if comparison.events is not None or not comparison.gone:
                 continue
-            job_inventory.locate_missing_jobs(
-                queue, before, after, comparison=comparison, time_ms=record.time_ms
-            )
+            job_inventory.locate_missing_jobs(queue, before, after, comparison)
             comparison.lacks_job_not_due = False  # it may have been cancelled
             has_kept_counter = increments is not None and growth >= increments
             # The server was not rolled back, so the jobs have run or were cancelled.

@@ -7,14 +7,14 @@ from itertools import islice
 from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX, EventId
 from sturdis.model.bullmq.layout import may_be_job_key
 from sturdis.model.rdb import layouts, packed, records, streaming, templates, values
+from sturdis.model.rdb.encoding import read_length, read_string
+from sturdis.model.rdb.layouts import HASH
 from sturdis.model.rdb.records import RdbRecord, RecordError
 
 MAX_KEY_BYTES = streaming.MAX_RECORD_BYTES
 """Maximum size in bytes of a key loaded into memory."""
 
-HASH_TYPES = frozenset(
-    (records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS, *templates.TYPES)
-)
+HASH_TYPES = frozenset((HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS, *templates.TYPES))
 
 _MAX_JOB_FIELDS = 100
 """A job has about 20 fields, so a hash with more than this is other data."""
@@ -67,21 +67,21 @@ class SnapshotKey:
 
     def string(self) -> bytes:
         """Return the value of a string key."""
-        return records.read_string(self._data, self._record.value)[0]
+        return read_string(self._data, self._record.value)[0]
 
     def fields(self, wanted: Collection[bytes] | None = None) -> dict[bytes, bytes]:
         """Return a hash's fields. If `wanted` is given, other fields may be omitted."""
         data = self._data
         record = self._record
-        if wanted is None or record.kind != records.HASH:
+        if wanted is None or record.kind != HASH:
             elements = values.iter_elements(data, record)
             return dict(zip(elements, elements, strict=True))
         fields = {}  # avoid decompressing large job payloads
         for name_offset, value_offset in zip(
             record.strings[::2], record.strings[1::2], strict=True
         ):
-            if (name := records.read_string(data, name_offset)[0]) in wanted:
-                fields[name] = records.read_string(data, value_offset)[0]
+            if (name := read_string(data, name_offset)[0]) in wanted:
+                fields[name] = read_string(data, value_offset)[0]
         return fields
 
     def elements(self) -> Iterator[bytes]:
@@ -91,7 +91,7 @@ class SnapshotKey:
     def scores(self) -> Iterator[tuple[bytes, float]]:
         """Yield the members of a sorted set with their scores."""
         for offset in self._record.strings:
-            text, end = records.read_string(self._data, offset)
+            text, end = read_string(self._data, offset)
             if self.kind == layouts.SORTED_SET:
                 yield text, struct.unpack_from("<d", self._data, end)[0]
             else:
@@ -109,7 +109,7 @@ class SnapshotKey:
         offset = layouts.skip_counted(data, self._record.value, [], each=2)
         numbers = []
         for _number in range(3 if version == 1 else 8):
-            number, offset = records.read_length(data, offset)
+            number, offset = read_length(data, offset)
             numbers.append(number)
         length = numbers[0]
         last = tuple(numbers[1:3])
@@ -120,14 +120,14 @@ class SnapshotKey:
         """Yield stream entries, starting from the listpack node that covers the ID `since`."""
         data = self._data
         strings = self._record.strings
-        count, _end = records.read_length(data, self._record.value)
-        names = [records.read_string(data, offset)[0] for offset in strings[: 2 * count : 2]]
+        count, _end = read_length(data, self._record.value)
+        names = [read_string(data, offset)[0] for offset in strings[: 2 * count : 2]]
         first_ids = [
             (int.from_bytes(name[:8], "big"), int.from_bytes(name[8:], "big")) for name in names
         ]
         start = max(0, sum(first <= since for first in first_ids) - 1)
         for node in range(start, count):
-            listpack = packed.parse_listpack(records.read_string(data, strings[2 * node + 1])[0])
+            listpack = packed.parse_listpack(read_string(data, strings[2 * node + 1])[0])
             yield from _iter_node_entries(first_ids[node], listpack)
 
 
@@ -184,6 +184,6 @@ def _may_describe_jobs(data: bytes, record: RdbRecord) -> bool:
         return False
     if name.endswith(RESTORE_MARKERS_SUFFIX):
         return True
-    if record.kind == records.HASH:
-        return records.read_length(data, record.value)[0] <= _MAX_JOB_FIELDS
+    if record.kind == HASH:
+        return read_length(data, record.value)[0] <= _MAX_JOB_FIELDS
     return record.kind not in layouts.HASHES_WITH_TTLS

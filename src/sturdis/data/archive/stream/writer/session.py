@@ -29,8 +29,9 @@ from sturdis.data.archive.notices import InSync, ResumePosition, SegmentStored
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.key_count import KeyCountSampler
+from sturdis.data.archive.stream.parsing import StreamError
 from sturdis.data.archive.stream.primary import ReplicationConnection
-from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer, StreamError
+from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer
 from sturdis.data.archive.stream.writer import link_guard, replicas
 from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
 from sturdis.data.archive.stream.writer.handshake import ReplicationHandshake
