@@ -45,8 +45,7 @@ def generate_error(rng):
     password = (
         generate_password(rng, "@=+!$*-_%a1") if form in TOKEN_FORMS else generate_password(rng)
     )
-    # After `USER:`, digits and a slash are a port and a path.
-    return rng.choice(SENTENCES).format(form.format("x" * password.startswith("1") + password))
+    return rng.choice(SENTENCES).format(form.format(password))
 
 
 def assert_no_leak(output, context):
@@ -68,6 +67,8 @@ def test_masks_generated_passwords_in_errors():
         ("http://api:undefined/a failed for ann@example.com", "http://api failed for *"),
         ("no redis://cache:6379: ask ann@example.com", "no redis://cache ask *"),
         ('{"url":"mongodb://a:1,b:2/db","to":"a@b.c"}', '{"url":"mongodb://a","to":"*"}'),
+        ("s3://bucket/ann@example.com is gone", "s3://bucket is gone"),
+        ("postgres://db:5432/shop?user=ann@example.com", "postgres://db"),
         ("at file:///app/node_modules/@scope/a.js", "at file://"),
     ],
 )

@@ -1,6 +1,5 @@
 """Ledger verdicts: allowed losses, timing requirements and unknown outcomes."""
 
-
 import pytest
 from hypothesis import given
 

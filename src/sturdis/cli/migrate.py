@@ -317,6 +317,10 @@ FORWARDING_STEPS = (
 )
 RECONNECT_STEPS = ("Disconnect clients. They reconnect to the same address after about a second.",)
 PROXY_RECONNECT_STEPS = ("Disconnect clients. They reconnect to the same address after about 5s.",)
+LOST_REPLY_NOTE = (
+    "Redis cannot tell whether a client has read a reply. A client that is blocked for the whole "
+    "--grace period can miss one, and then adds that job again or gets an error."
+)
 
 _PLAN_TITLES = {"move": "Migration plan", "abort": "Rollback plan", "confirm": "Confirmation plan"}
 
@@ -378,6 +382,8 @@ def _describe_migration_steps(plan: "MigrationPlan", *, forward: bool) -> list[s
     )
     if plan.forwards and plan.master_name:
         client_steps = PROXY_RECONNECT_STEPS
+    if forward or plan.forwards:
+        client_steps = (f"{client_steps[0]} {LOST_REPLY_NOTE}",)
     steps: list[str] = []
     if survey.uses_copy:
         route = " through this machine" if plan.commands.context else ""

@@ -27,7 +27,8 @@ _NO_LOGIN_PATTERN = re.compile(
 )
 """Matches a host and port right after the scheme. A later @ then belongs to the path or query."""
 
-_WORD_WITH_AT_PATTERN = re.compile(r'(?!/)[^\s"?]*@')
+_LOGIN_PATTERN = re.compile(r'[^\s"/?#]*:(?:(?![?&]\w+=)[^\s"])*@')
+"""Matches USER:PASSWORD@ right after the scheme, but not an @ in a query parameter."""
 
 _PASSWORD_OPTION = r"[?&,;]\w*(?:password|pass|pwd|auth)="  # noqa: S105  its name, not its value
 _PASSWORD_OPTION_PATTERN = re.compile(rf"({_PASSWORD_OPTION})[^\n]*?(?=$|\n|\s--)", re.IGNORECASE)
@@ -157,8 +158,10 @@ def _find_urls(
 
 
 def _has_no_login(start: re.Match[str]) -> bool:
-    if _is_redis_scheme(start[0]) and _WORD_WITH_AT_PATTERN.match(start.string, start.end()):
-        return False  # its path has no @, so this is a password with a slash
+    # Only a web address has an @ in its path. In any other URL, it ends a password with a slash.
+    is_web_address = start[0].lower().startswith(("http", "ws"))
+    if not is_web_address and _LOGIN_PATTERN.match(start.string, start.end()):
+        return False
     return not start[0].endswith("://") or bool(_NO_LOGIN_PATTERN.match(start.string, start.end()))
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.layout import (
-    Link,
+    ChainEnd,
     SegmentObject,
     StreamPosition,
     StreamSegmentHeader,
@@ -125,10 +125,10 @@ def test_content_without_a_header_is_damaged(content):
 
 @pytest.mark.parametrize(
     ("number", "before"),
-    [(8, Link(100, "a" * 64)), (7, Link(101, "a" * 64)), (7, Link(100, "b" * 64))],
+    [(8, ChainEnd(100, "a" * 64)), (7, ChainEnd(101, "a" * 64)), (7, ChainEnd(100, "b" * 64))],
 )
 def test_segment_with_wrong_position_or_history_is_damaged(number, before):
-    layout.require_successor("name", HEAD, 7, Link(100, "a" * 64))
+    layout.require_successor("name", HEAD, 7, ChainEnd(100, "a" * 64))
     with pytest.raises(ArchiveError):
         layout.require_successor("name", HEAD, number, before)
 

@@ -202,9 +202,10 @@ def test_orphan_that_was_seen_active_becomes_active():
 @pytest.mark.parametrize(
     ("fields", "options", "state"),
     [
-        (DELAYED, {}, InferredJobState(b"delayed", b"%d" % (6000 << 12))),
-        (DELAYED | {"delay": b"7000"}, {}, UNKNOWN),
-        (DELAYED, {"has_finished_children": True}, UNKNOWN),
+        (DELAYED, {}, UNKNOWN),
+        (DELAYED, {"is_bull": True}, InferredJobState(b"delayed", b"%d" % (6000 << 12))),
+        (DELAYED | {"delay": b"7000"}, {"is_bull": True}, UNKNOWN),
+        (DELAYED, {"is_bull": True, "has_finished_children": True}, UNKNOWN),
         ({}, {"is_rate_limited": True}, UNKNOWN),
         ({}, {"waits": True, "event": "waiting"}, UNKNOWN),
         ({"gid": b"7"}, {}, UNKNOWN),

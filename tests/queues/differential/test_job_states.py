@@ -89,8 +89,6 @@ def find_untraceable_places(copies, db):
             continue
         if state == "delayed" and not delay and copies.version < (3, 12):
             places[job] = ("wait", 0)  # it was rate limited, and will be again
-        elif state == "delayed" and sum(event["event"] == "delayed" for event in events) > 1:
-            places[job] = ("delayed", int(fields["timestamp"]) + delay)  # same delay, set again
         elif state == "wait" and events and events[-1].get("prev") == "failed":
             places[job] = ("waiting-children", 0) if f"{job}:dependencies" in keys else (state, 0)
     return places

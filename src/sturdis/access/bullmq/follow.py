@@ -370,7 +370,7 @@ class Subscription:
     """A Pub/Sub connection subscribed to the channels of one or more Bull queues.
 
     Args:
-        link: A connection that is used for nothing else.
+        conn: A connection that is used for nothing else.
         executions: Where to track n8n's outcomes, in order to report a failed execution as a failed
             job. A backup omits this, since it needs the job's state in Redis.
     """

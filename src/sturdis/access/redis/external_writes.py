@@ -14,7 +14,7 @@ class ExternalWriteTracker(AbstractContextManager["ExternalWriteTracker"]):
     """Tracks other clients' writes through CLIENT TRACKING's invalidation messages.
 
     Args:
-        link: Our writing connection, whose own changes are not reported.
+        conn: Our writing connection, whose own changes are not reported.
         address: The server's address, for the subscriber's connection.
     """
 

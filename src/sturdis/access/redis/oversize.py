@@ -55,7 +55,7 @@ class SplittingSender:
     """Sends commands on one connection, and splits those whose replies are too large.
 
     Args:
-        link: The connection.
+        conn: The connection.
         info: The INFO fields, read before sending the commands.
         may_be_large: Whether the replies could be large enough to cause a disconnect.
         only_reads: Whether the commands are known to be read-only.

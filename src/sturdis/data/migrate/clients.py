@@ -19,7 +19,7 @@ class ManualClientSwitch:
 
     Args:
         seconds: How long to wait for them to disconnect.
-        tell: Called with progress messages.
+        on_progress: Called with progress messages.
     """
 
     def __init__(self, seconds: float, on_progress: Callable[[str], None]) -> None:

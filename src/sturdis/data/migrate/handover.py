@@ -102,7 +102,7 @@ class Handover:
         source: The old server.
         target: The new server.
         clients: Switches clients between the servers.
-        tell: Called with progress messages.
+        on_progress: Called with progress messages.
         grace: Seconds allowed for clients to read pending replies.
         copies: Whether to copy keys even if replication is possible.
         stall_seconds: How long a sync may make no progress.

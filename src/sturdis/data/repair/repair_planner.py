@@ -73,7 +73,7 @@ class RepairPlanner:
         folder: The data directory to repair.
         contents: The files in that directory.
         scratch: Runs temporary servers to test each candidate.
-        tell: Progress callback.
+        on_progress: Progress callback.
         database: The database to assume for base file keys whose database is unknown.
     """
 

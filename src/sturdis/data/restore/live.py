@@ -193,7 +193,7 @@ class ServerCopier:
         source: The server to copy from. Its keys must not change during the copy.
         target: An empty server to copy to.
         address: The target's address, for error messages.
-        tell: Called with the number of keys copied.
+        on_progress: Called with the number of keys copied.
         dialect: The dialect for copying by value, or None to use DUMP and RESTORE.
     """
 

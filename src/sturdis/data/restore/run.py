@@ -346,7 +346,7 @@ class RestoreSession:
 
     Args:
         request: The restore point.
-        tell: Progress callback.
+        on_progress: Progress callback.
         target: The version of the running destination server, if any.
         chains: The chains from a recent listing. If empty, the backup location is listed.
     """

@@ -221,6 +221,7 @@ def infer_state_from_hash(
     event: str = "",
     has_finished_children: bool = False,
     is_rate_limited: bool = False,
+    is_bull: bool = False,
 ) -> InferredJobState:
     """Return the state in which an orphaned job was observed, or `UNKNOWN_STATE`.
 
@@ -234,6 +235,7 @@ def infer_state_from_hash(
         event: The job's entry in `events.read_last_states`, if it has one.
         has_finished_children: Whether a child has reported to it, and so may have released it.
         is_rate_limited: Whether Bull's rate limiter has delayed it.
+        is_bull: Whether the queue is Bull's, which cannot restart a job's delay.
     """
     timestamp, raw_delay, priority, started, finished, result, options, errors, group = fields
     if finished and JobFields(timestamp, started, finished).is_finished:
@@ -256,7 +258,8 @@ def infer_state_from_hash(
         if has_priorities and (rank := parse_number(priority)):
             return InferredJobState(b"prioritized", b"%d" % (rank * 2**32))
         return _LIST_JOB_STATES[b"wait"]
-    is_original = delay == parse_number(identity.parse_options(options).get("delay"))
+    # BullMQ's `changeDelay` leaves the hash unchanged if it is given the same delay again.
+    is_original = is_bull and delay == parse_number(identity.parse_options(options).get("delay"))
     if is_untouched and is_original and not (waits or has_finished_children or errors):
         return _build_delayed_state(parse_number(timestamp) + delay)
     return _UNKNOWN_JOB_STATE

@@ -147,7 +147,10 @@ def _infer_orphan_states(
     if not (orphans := sorted(ids.hashes.difference(*ids.states.values()))):
         return
     last_states = events.read_last_states(conn, queue)
-    (has_priorities,) = execute_pipeline(conn, [("EXISTS", queue.key("pc"))])
+    bullmq_keys = map(queue.key, ("meta", "events", "marker"))
+    has_priorities, bullmq_key_count = execute_pipeline(
+        conn, [("EXISTS", queue.key("pc")), ("EXISTS", *bullmq_keys)]
+    )
     parts = [b":" + part.encode() for part in layout.FINISHED_CHILD_SUFFIXES]
     batches: Iterator[Sequence[Command]] = (
         (
@@ -170,6 +173,7 @@ def _infer_orphan_states(
             event=last_states.get(job, ""),
             has_finished_children=as_int(finished) > 0,
             is_rate_limited=is_limited == 1,
+            is_bull=bullmq_key_count == 0,
         )
         yield job, state
 

@@ -69,7 +69,7 @@ class ServerRunner:
     Args:
         server: The server binary.
         folder: The data directory. A server already using it is adopted on first start.
-        place: The server's address.
+        address: The server's address.
         command: An optional user command to run alongside the server.
         environ: Additional environment variables for the command.
         every: Probe interval and timeout, in seconds.

@@ -85,7 +85,7 @@ class DatabaseCheck:
     """Finds and confirms queue problems in the selected database.
 
     Args:
-        link: The connection to the master.
+        conn: The connection to the master.
         db: The database number, or None to use the connection's database.
         index: Storage for suspects and findings.
         snapshots: Snapshots of all queues in the database.

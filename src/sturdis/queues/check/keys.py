@@ -82,7 +82,7 @@ class KeyClassifier:
     """Groups scanned keys into memory categories (`shares`) and records suspects.
 
     Args:
-        link: The connection, with the database selected.
+        conn: The connection, with the database selected.
         db: The database number, or None to use the connection's database.
         queues: All queues in the database.
         chosen: The queues to check.

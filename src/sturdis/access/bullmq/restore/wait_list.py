@@ -92,7 +92,7 @@ class WaitListRestorer:
         database: An SQLite database initialized with `SCHEMA`.
         to: The destination queue.
         load: Loads the job at a given file offset.
-        tell: Called with each batch after it is added to the list.
+        on_progress: Called with each batch after it is added to the list.
         batch: The maximum number of jobs per batch.
     """
 

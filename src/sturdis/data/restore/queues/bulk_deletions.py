@@ -62,7 +62,7 @@ class StreamDeletionFinder:
         address: The backup location.
         scope: The queues to search for.
         server: The binary for the temporary server.
-        tell: Called with progress updates.
+        on_progress: Called with progress updates.
     """
 
     def __init__(

@@ -66,7 +66,7 @@ class ExportDeletionFinder:
 
     Args:
         store: The backup location.
-        link: A connection to the server to restore to.
+        conn: A connection to the server to restore to.
         names: The queues to search for, or empty for all queues.
         scratch: Temporary storage for deletions that the backup has not recorded.
         sentinels: The Sentinels used to locate the server, if any.

@@ -38,7 +38,7 @@ class EarlierRestores:
 
     Args:
         store: The backup location.
-        link: The server that is being restored to.
+        conn: The server that is being restored to.
         target: That server's name, as returned by `get_target_name`.
         is_read_only: Whether the backup location refuses receipts.
     """

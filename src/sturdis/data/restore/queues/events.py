@@ -85,7 +85,7 @@ class QueueEventLog:
     """A queue's events since an export, loaded on construction.
 
     Args:
-        link: The connection to the queue's master, with its database selected.
+        conn: The connection to the queue's master, with its database selected.
         queue: The queue on the live server.
         exported: Its state in the export.
     """

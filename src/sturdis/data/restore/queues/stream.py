@@ -125,7 +125,7 @@ class LostJobSearch:
     Args:
         request: The queues and the restore point.
         folder: The directory for temporary files.
-        tell: Called with progress updates.
+        on_progress: Called with progress updates.
         scratch: Starts the temporary server. Defaults to running it locally.
     """
 

@@ -54,7 +54,7 @@ class ArchiverState:
     Args:
         address: The server to back up.
         store: The backup location, which must have no other writer.
-        tell: Called with each notice, from the backup thread.
+        notify: Called with each notice, from the backup thread.
         every: Segment upload interval in seconds while there are writes.
         merging: The merger for small segments, or None for the default.
         owner: The server's identity, if the location is reserved for this server.

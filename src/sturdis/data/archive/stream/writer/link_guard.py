@@ -34,7 +34,7 @@ class LinkGuard:
     """Closes a replication link at shutdown, even while its thread is stuck in an upload.
 
     Args:
-        link: The replication link.
+        conn: The replication link.
         read_info: Returns the server's INFO, or nothing if it cannot be read.
         tracks_lag: Whether to sample the server's offset often, for `get_unread_since`.
     """
