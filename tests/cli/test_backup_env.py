@@ -8,8 +8,10 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.access.redis.client import RedisConnection
+from sturdis.cli.shared.in_cluster import build_pod_environ
 from sturdis.model.address import Address
-from sturdis.model.commands import BackupDefaults
+from sturdis.model.commands import BackupDefaults, Commands
+from sturdis.model.render.task_pod import BackupEndpoints
 from tests.support import preloaded
 from tests.support.backup_sites import BackupEnv, ExportsEnv, StreamEnv
 from tests.support.running import error_code, extract_commands, sturdis
@@ -161,3 +163,24 @@ def test_watch_logs_in_with_a_rotated_password(tmp_path, stack):
     call("ACL", "SETUSER", "app", "resetpass", ">second")
     call("CLIENT", "KILL", "USER", "app")
     wait_until(lambda: b"user=app" in call("CLIENT", "LIST"), "a login with the new password")
+
+
+@pytest.mark.slow
+@embedded
+@pytest.mark.parametrize("make_site", [StreamEnv, ExportsEnv])
+def test_commands_suggested_in_a_pod_select_the_deployment(tmp_path, stack, make_site):
+    """A local process with the pod's variables stands in for the pod."""
+    site = make_site(tmp_path, stack)
+    with site.backed_up():
+        site.plant("mails", 3)
+    with site.backed_up():
+        site.server.call("FLUSHALL")
+    endpoints = BackupEndpoints(site.address, site.url)
+    env = os.environ | build_pod_environ(Commands(context="prod"), endpoints)
+    for args in (("archive", "status"), ("restore", "--loss", "all")):
+        result = sturdis(*args, f"--target={site.url}", "--", site.address, env=env)
+        commands = extract_commands(result.stdout + result.stderr)
+        assert any(command.startswith("sturdis restore ") for command in commands), result
+        for command in commands:
+            assert command.count(" --context prod") == 1
+            assert not any(value in command for value in (site.address, site.url))

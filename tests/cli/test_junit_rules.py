@@ -69,14 +69,8 @@ def test_junit_report_is_valid_and_has_one_case_per_check(findings):
 
 
 def finding(verdict: Verdict) -> Finding:
-    return Finding(
-        check="memory.policy",
-        promise="nothing is evicted",
-        seen="seen & <that>",
-        verdict=verdict,
-        why="jobs",
-        do="set it",
-    )
+    result = Finding(check="memory.policy", promise="nothing is evicted", verdict=verdict)
+    return result.revise(summary="seen & <that>", impact="jobs", steps="set it")
 
 
 def test_junit_case_contains_check_verdict():
@@ -96,13 +90,8 @@ def test_junit_case_contains_check_verdict():
 
 
 def test_replaces_characters_invalid_in_xml():
-    seen = Finding(
-        check="ping",
-        promise="p",
-        seen="a\x00b\x1b[31m\ud800\uffff\tc\nd",
-        verdict=Verdict.FAIL,
-        why="w",
-        do="d",
+    seen = Finding(check="ping", promise="p", verdict=Verdict.FAIL).revise(
+        summary="a\x00b\x1b[31m\ud800\uffff\tc\nd", impact="w", steps="d"
     )
     suite = parse_suite(junit.render_report(Report("redis://h", [seen])))
     failure = suite.find("testcase/failure")

@@ -351,23 +351,7 @@ def _result_to_dict(spec: "Spec", applied: "ApplyResult") -> dict[str, object]:
         "not_archived": _describe_backup_problem(applied) or None,
         "seconds": round(applied.seconds, 3),
         "changed": len(applied.plan.mutating_steps) if applied.is_applied else 0,
-        "steps": [
-            {
-                "action": step.action.value,
-                "object": str(step.ref),
-                "note": step.note,
-                "changes": [
-                    {
-                        "path": change.path,
-                        "before": change.before,
-                        "after": change.after,
-                        "lines": list(change.lines),
-                    }
-                    for change in step.changes
-                ],
-            }
-            for step in applied.plan.steps
-        ],
+        "steps": [step.to_dict() for step in applied.plan.steps],
         "downtime": applied.plan.downtime or None,
         "warnings": list(applied.plan.warnings),
         "unchecked": list(applied.plan.unchecked),

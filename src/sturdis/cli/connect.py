@@ -55,8 +55,7 @@ def command(output: Output, form: str, target: str | None, server_options: Serve
     if output.json:
         auth_fields = {"password": login.needs_password, "secret": login.secret or None}
         output_fields = {"topology": login.topology, "notes": login.notes, "text": text}
-        address = str(login.address)
-        output.print_json({"address": address, "target": address, **auth_fields, **output_fields})
+        output.print_json({"target": str(login.address), **auth_fields, **output_fields})
     else:
         for note in login.notes:
             output.warning(note)

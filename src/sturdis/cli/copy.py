@@ -52,7 +52,6 @@ def command(
 
 def _result_to_dict(result: "AofCopyResult") -> dict[str, object]:
     return {
-        "source": result.address,
         "target": result.address,
         "folder": result.folder,
         "files": result.files,

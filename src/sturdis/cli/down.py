@@ -23,8 +23,7 @@ def command(output: Output, target: str | None) -> None:
     with spinner("Stopping Redis"):
         server = background.stop(target)
     if output.json:
-        url = server and server.url
-        output.print_json({"ended": url, "target": url, "data": server and server.data})
+        output.print_json({"target": server and server.url, "data": server and server.data})
     elif server is None:
         output.text(screen.format_headline("No local server is running"))
     else:

@@ -264,18 +264,7 @@ def _result_to_dict(deployment: _GrowTarget, grow_result: "GrowResult") -> dict[
         "podRanOn": grow_result.ran_on,
         "waits": growth.waits,
         "downtime": growth.downtime or None,
-        "steps": [
-            {
-                "action": step.action.value,
-                "object": str(step.ref),
-                "note": step.note,
-                "changes": [
-                    {"path": change.path, "before": change.before, "after": change.after}
-                    for change in step.changes
-                ],
-            }
-            for step in growth.mutating_steps
-        ],
+        "steps": [step.to_dict() for step in growth.mutating_steps],
         "commit": {"keeper": growth.keeper, "files": list(deployment.files)}
         if growth.keeper
         else None,

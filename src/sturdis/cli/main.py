@@ -25,6 +25,7 @@ from sturdis.cli.shared.help import (
 from sturdis.cli.shared.help_topics import get_help_text
 from sturdis.cli.shared.output import Output
 from sturdis.errors import MachineError, SturdisError
+from sturdis.model import pod_caller
 from sturdis.text import invocation
 from sturdis.text.logs import Logger
 
@@ -337,6 +338,7 @@ def main() -> NoReturn:
     invocation.set_invocation(
         installation.get_launch_command(), os.environ.get(invocation.POD_NAMESPACE_ENV_VAR, "")
     )
+    pod_caller.set_caller(os.environ.get(pod_caller.CALLER_ENV_VAR))
     status = run(sys.argv[1:])
     gc.freeze()  # skips the garbage collection at exit, which takes up to 100 ms
     sys.exit(status)

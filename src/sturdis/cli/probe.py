@@ -88,7 +88,7 @@ def _verdict_to_dict(verdict: "QueueProbeResult") -> dict[str, object]:
     queue = parse_queue_name(verdict.queue)
     nearest = verdict.nearest
     return {
-        "queue": verdict.queue,  # for compatibility this may include the prefix; `name` does not
+        "queue": verdict.queue,  # as typed, so it may include the prefix
         "prefix": queue.prefix,
         "name": queue.name,
         "state": verdict.state.value,

@@ -220,11 +220,11 @@ def _describe_losses(plan: "RepairPlan") -> Iterator[str]:
         yield f"Skipping {records} in the base file that may be part of a damaged hash."
     for part in losses.unplaced:
         prefixes = [f"{prefix} ({count:,})" for prefix, count in part.by_prefix.items()]
-        highest = "or higher" if part.highest is None else f"to {part.highest}"
+        highest = "or higher" if part.highest_database is None else f"to {part.highest_database}"
         yield (
             f"Skipping {pluralize(part.keys, 'readable key')} in the base file, "
             "because the database "
-            f"number is damaged. They were in database {part.lowest} {highest}. "
+            f"number is damaged. They were in database {part.lowest_database} {highest}. "
             f"Queues and other key prefixes: {format_list(prefixes, MAX_ITEMS_SHOWN)}"
         )
     if losses.unplaced:
@@ -247,7 +247,7 @@ def _require_database(plan: "RepairPlan") -> None:
     """
     if plan.losses.unplaced_keys <= sum(plan.keys_after.values()):
         return
-    lowest = str(plan.losses.unplaced[0].lowest)
+    lowest = str(plan.losses.unplaced[0].lowest_database)
     line = rerun.get_command_line().with_option("--assume-database", lowest)
     raise UsageError(
         "usage.not_agreed",
@@ -352,6 +352,8 @@ def _format_comparison(plan: "RepairPlan") -> str:
 
 def result_to_dict(repaired: "RepairResult") -> dict[str, object]:
     """Return the plan and the result of a repair as a JSON object."""
+    from msgspec import to_builtins
+
     plan = repaired.plan
     return {
         "folder": plan.folder,
@@ -372,10 +374,7 @@ def result_to_dict(repaired: "RepairResult") -> dict[str, object]:
         ],
         "written_as_done": plan.explicit,
         "duplicates": plan.duplicates,
-        "left_out": [
-            {"file": note.file, "offset": note.offset, "command": note.command, "why": note.why}
-            for note in plan.notes
-        ],
+        "left_out": to_builtins(plan.notes),
         "left_out_beyond": plan.unnoted,
         "undecided": list(plan.undecided),
         "unknown_state": [
@@ -393,15 +392,7 @@ def result_to_dict(repaired: "RepairResult") -> dict[str, object]:
             "names": list(plan.losses.names),
             "possible_hash_fields": plan.losses.possible_fields,
             "keys_without_database": plan.losses.unplaced_keys,
-            "parts_without_database": [
-                {
-                    "keys": part.keys,
-                    "by_prefix": part.by_prefix,
-                    "lowest_database": part.lowest,
-                    "highest_database": part.highest,
-                }
-                for part in plan.losses.unplaced
-            ],
+            "parts_without_database": to_builtins(plan.losses.unplaced),
         },
     }
 

@@ -61,7 +61,6 @@ def _read_member_status(status: "LocalServerStatus") -> dict[str, list[str]]:
 
 def _status_to_dict(status: "LocalServerStatus") -> dict[str, object]:
     return {
-        "url": status.at.url,
         "target": status.at.url,
         "server": status.at.server,
         "data": status.at.data,

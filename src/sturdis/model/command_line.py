@@ -4,8 +4,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from sturdis.model.address import has_scheme
-from sturdis.model.commands import is_ambiguous_argument, shell_command
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import is_ambiguous_argument, render_command
 
 
 class Option(NamedTuple):
@@ -34,7 +33,7 @@ class CommandLine:
 
     def render(self) -> str:
         """Return the command for the user's shell."""
-        words = self.verb.split()
+        words: list[str] = []
         options: list[str] = []
         for name, value in self.options:
             if name == "--target" and value and has_scheme(value):
@@ -46,4 +45,4 @@ class CommandLine:
             words += (*options, "--", *self.arguments)
         else:
             words += (*self.arguments, *options)
-        return f"{sturdis()} {shell_command(*words)}"
+        return render_command(self.verb, words)

@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from sturdis.model.address import DEFAULT_TLS, Tls, has_scheme, resembles_address
+from sturdis.model.pod_caller import get_caller
 from sturdis.text.invocation import DEFAULT_COMMAND, pod_namespace, sturdis
 
 key_options: list[tuple[str, str]] = []
@@ -58,6 +59,9 @@ COMMANDS_WITH_CONTEXT = (
 COMMANDS_WITH_SPEC = (*COMMANDS_WITH_CONTEXT, "render", "up")
 """Subcommands that accept `--spec` and `--env`."""
 
+_COMMANDS_FOR_DEPLOYMENT = (*COMMANDS_WITH_TARGET, "archive", "restore")
+"""Subcommands in which `--context` takes the place of the server and the backup location."""
+
 _COMMANDS_WITH_KEYS = ("archive", "restore")
 _COMMANDS_WITH_NAMES = ("probe", "queues")
 _COMMANDS_WITH_PATHS = ("archive", "copy", "queues restore", "repair", "restore")
@@ -100,6 +104,17 @@ def shell_command(*words: str) -> str:
         if sys.platform == "win32"
         else " ".join(map(_quote_for_posix, words))
     )
+
+
+def render_command(verb: str, args: Sequence[str]) -> str:
+    """Return a Sturdis command as the user would type it. Every builder ends here."""
+    words = verb.split()
+    if (caller := get_caller()) and words and words[0] in _COMMANDS_FOR_DEPLOYMENT:
+        if verb == "archive" and args:  # its task is passed as an argument
+            words.append(args[0])
+            args = args[1:]
+        args = caller.adapt_arguments(" ".join(words), args)
+    return f"{sturdis()} {shell_command(*words, *args)}"
 
 
 def powershell_command(*words: str) -> str:
@@ -332,7 +347,7 @@ class Commands:
         is_in_cluster = self.context or "--context" in rest  # its pod has the keys
         pairs = key_options if name in _COMMANDS_WITH_KEYS and not is_in_cluster else []
         keys = [arg for pair in pairs for arg in pair]
-        return f"{sturdis()} {shell_command(*verb.split(' '), *target, *options, *rest, *keys)}"
+        return render_command(verb, (*target, *options, *rest, *keys))
 
     def migrate_from(self, source: str, *flags: str) -> str:
         """Return the command that moves the target's data to a server that the user chooses."""

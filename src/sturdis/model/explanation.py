@@ -6,7 +6,7 @@ rendered from them, for programs and stored files.
 
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
-from typing import TypedDict, Unpack
+from typing import Self, TypedDict, Unpack
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -165,3 +165,33 @@ class Explanation(Struct, frozen=True, kw_only=True):
             ],
             "steps": [step.to_dict() for step in self.steps],
         }
+
+
+class Explained(Struct, frozen=True, kw_only=True):
+    """A result with an explanation, from which its text fields are rendered."""
+
+    explanation: Explanation = Explanation()
+
+    @property
+    def seen(self) -> str:
+        """The evidence for this result."""
+        return self.explanation.seen
+
+    @property
+    def why(self) -> str:
+        """Why the result matters."""
+        return self.explanation.why
+
+    @property
+    def do(self) -> str:
+        """The suggested steps, or an empty string if there are none."""
+        return self.explanation.do
+
+    @property
+    def steps(self) -> Steps:
+        """The steps that fix the problem."""
+        return self.explanation.steps
+
+    def revise(self, **parts: Unpack[ExplanationParts]) -> Self:
+        """Return a copy in which the given parts of the explanation are replaced."""
+        return replace(self, explanation=self.explanation.revise(**parts))

@@ -3,15 +3,13 @@
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from enum import Enum
-from typing import Unpack
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import errors
-from sturdis.model.explanation import Explanation, ExplanationParts
+from sturdis.model.explanation import Explained
 from sturdis.model.ignore import IgnoreRules, get_unavailable_ids
-from sturdis.model.steps import Steps
 from sturdis.text import units
 from sturdis.text.logs import Logger
 
@@ -73,23 +71,14 @@ class Severity(Enum):
     MINOR = "minor"
 
 
-class Finding(Struct, frozen=True):
-    """The result of one check.
-
-    Use `revise`, which renders `seen`, `why` and `do` from the explanation.
-    """
+class Finding(Explained, frozen=True):
+    """The result of one check."""
 
     check: str
     """The check ID, as listed in docs/checks.md."""
     promise: str
     """The condition that the check expects to be true."""
-    seen: str
-    """The evidence for this result."""
     verdict: Verdict
-    why: str
-    """Why the finding matters."""
-    do: str
-    """The suggested next step, or empty if there is none."""
     problem: str = ""
     """The headline to show if the check does not pass."""
     queue: str = ""
@@ -106,8 +95,6 @@ class Finding(Struct, frozen=True):
     """Whether this failure means that the server can lose jobs."""
     variant: str = ""
     """Tells apart results of one check, for example by the server's error code."""
-    structure: Explanation | None = None
-    """None if the finding was built from text. See `explanation`."""
 
     @property
     def title(self) -> str:
@@ -117,30 +104,6 @@ class Finding(Struct, frozen=True):
             Verdict.UNKNOWN: f"could not check whether {self.promise}",
             Verdict.NOT_APPLICABLE: f"did not check whether {self.promise}",
         }.get(self.verdict, self.problem)
-
-    @property
-    def explanation(self) -> Explanation:
-        """The summary, evidence, causes and steps."""
-        return self.structure or Explanation.from_text(self.seen, self.why, self.do)
-
-    @property
-    def steps(self) -> Steps:
-        """The steps that fix the problem."""
-        return self.explanation.steps
-
-    def with_explanation(self, explanation: Explanation) -> "Finding":
-        """Return a copy with another explanation."""
-        return replace(
-            self,
-            seen=explanation.seen,
-            why=explanation.why,
-            do=explanation.do,
-            structure=explanation,
-        )
-
-    def revise(self, **parts: Unpack[ExplanationParts]) -> "Finding":
-        """Return a copy in which the given parts of the explanation are replaced."""
-        return self.with_explanation(self.explanation.revise(**parts))
 
     @property
     def ids(self) -> tuple[str, ...]:

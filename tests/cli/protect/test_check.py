@@ -8,9 +8,7 @@ import pytest
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import ports
-from sturdis.cli.protect.config import choose_retention
 from sturdis.cli.protect.main import command
-from sturdis.cli.protect.options import ProtectOptions
 from sturdis.cli.shared.options import EnvironmentOption
 from sturdis.data.archive.exports.export_creation import create_export
 from sturdis.data.archive.lease import Lease
@@ -18,6 +16,8 @@ from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.preflight import predict_mode
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.health.watch.state import StateFolder, WatchState
+from sturdis.protect.options import ProtectOptions
+from sturdis.protect.retention import choose_retention
 from tests.support.archives import SETTINGS, archiving
 from tests.support.faults import url_of
 from tests.support.protecting import Instance

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from sturdis.cli.protect.readiness import MAX_FAILING_SECONDS, MAX_WAIT_SECONDS, RestoreReadiness
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.protect.readiness import MAX_FAILING_SECONDS, MAX_WAIT_SECONDS, RestoreReadiness
 from tests.cli.protect.environments import Environment
 from tests.support.archives import SETTINGS
 from tests.support.protect_examples import EXAMPLES

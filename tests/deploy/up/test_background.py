@@ -29,7 +29,7 @@ def test_background_server_is_found_and_stopped(tmp_path):
     assert "sturdis down" in started.stdout
     try:
         (entry,) = json.loads(sturdis("status", "--json", env=environ).stdout)
-        assert entry["url"] in started.stdout
+        assert entry["target"] in started.stdout
         assert entry["data"] == str(tmp_path / "data")
         assert entry["trouble"] is None
         rerun = sturdis("up", "-d", *FREE, *folder, env=environ)

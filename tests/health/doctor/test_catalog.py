@@ -26,7 +26,7 @@ FAMILIES = {name.partition(".")[0] for name in CATALOG}
 
 
 def parse_modules():
-    for folder in ("health/doctor", "health/watch", "cli/doctor", "cli/protect"):
+    for folder in ("health/doctor", "health/watch", "cli/doctor", "protect"):
         for path in (SOURCE / folder).rglob("*.py"):
             if path.name != "catalog.py":
                 yield ast.parse(path.read_text())

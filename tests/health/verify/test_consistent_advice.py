@@ -8,10 +8,8 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.rules.server import diagnose_facts, diagnose_running
 from sturdis.health.verify import checks
-from sturdis.health.verify.checks.check import CheckResult
 from sturdis.model.bullmq.queues import MemoryShare
 from sturdis.model.facts import SettingChanges
-from sturdis.model.report import Finding, Verdict
 from sturdis.model.spec import Spec
 from sturdis.model.steps import render_steps, select_first_step
 from tests.support.healthy_facts import CONFIG, HEALTHY, INFO, MACHINE, with_info, with_queue
@@ -111,13 +109,3 @@ def test_finding_variant_equals_redis_error_code(reply, variant):
     (diagnosis,) = diagnose_facts(Spec(), replace(HEALTHY, ping=replace(HEALTHY.ping, text=reply)))
     assert diagnosis.id == "ping"
     assert diagnosis.variant == variant
-
-
-def test_results_can_still_be_built_from_text():
-    advice = "run:\n  sturdis doctor"
-    for result in (
-        Finding("ping", "it answers", "no reply", Verdict.FAIL, "Jobs wait.", advice),
-        CheckResult(Verdict.FAIL, "no reply", advice),
-    ):
-        assert result.explanation.summary == "no reply"
-        assert result.explanation.do == advice

@@ -1,20 +1,23 @@
 """The archiver's pod in each kind of deployment, and the pod that runs a command for --context."""
 
-import json
+from pathlib import Path
 
 import click
 import pytest
 
+from sturdis.access.local.server_registry import state_folder
 from sturdis.cli import main
 from sturdis.cli.shared.in_cluster import (
     build_pod_args,
+    build_pod_environ,
     iter_implied_args,
-    rewrite_suggested_commands,
     to_posix_timezone,
 )
 from sturdis.data.restore.in_cluster import get_startup_failure
 from sturdis.errors import SpecError, UsageError
-from sturdis.model.commands import Commands
+from sturdis.model import pod_caller
+from sturdis.model.commands import Commands, render_command
+from sturdis.model.pod_caller import CALLER_ENV_VAR
 from sturdis.model.render import objects, task_pod
 from tests.support.spec_text import parse
 
@@ -95,28 +98,40 @@ def test_sentinel_group_rejects_max_loss():
         render_manifests("maxLoss: 10s", "topology: sentinel")
 
 
+@pytest.fixture
+def called_from_outside():
+    endpoints = task_pod.BackupEndpoints(STORE, TARGET)
+    pod_caller.set_caller(build_pod_environ(Commands(context="prod"), endpoints)[CALLER_ENV_VAR])
+    yield
+    pod_caller.set_caller(None)
+
+
 @pytest.mark.parametrize(
-    ("printed", "shown"),
+    ("verb", "args", "shown"),
     [
-        (
-            f"undo     sturdis restore {STORE} --to ab12:7 --into {TARGET} --replace\n",
-            "undo     sturdis restore --context prod --to ab12:7\n",
-        ),
-        (
-            f'{{"do": "sturdis archive prune --days 3 --yes {STORE}"}}',
-            '{"do": "sturdis archive prune --context prod --days 3 --yes"}',
-        ),
-        ("`sturdis archive list STORE` shows", "`sturdis archive list --context prod` shows"),
-        ("`sturdis queues resume QUEUE` lets", "`sturdis queues resume --context prod QUEUE` lets"),
-        (f"sturdis restore {STORE}/old --yes", f"sturdis restore --context prod {STORE}/old --yes"),
-        (f"sturdis archive run {TARGET} {STORE}", None),
-        (f"the archive at {STORE} cannot be used", None),
+        ("restore", f"{STORE} --to ab12:7 --into {TARGET} --replace", "--to ab12:7"),
+        ("restore", f"{STORE} --loss 1 --into redis://other:6379", "--loss 1"),
+        ("restore", f"{TARGET} {STORE} --server {task_pod.SERVER_BINARY_PATH} --yes", "--yes"),
+        ("restore", f"{STORE} --queue STORE --into TARGET", "--queue STORE"),
+        ("restore", f"{STORE}/old --yes", f"{STORE}/old --yes"),
+        ("restore", f"{STORE} --into DIR", None),
+        ("archive prune", f"--keep 3d --yes {STORE}", "--keep 3d --yes"),
+        ("archive list", "STORE", ""),
+        ("archive run", f"{TARGET} {STORE}", None),
+        ("doctor", f"{TARGET} --archive {STORE}", ""),
+        ("queues resume", f"{TARGET} STORE", "STORE"),
+        ("cli", f"{TARGET} get redis://key", "get redis://key"),
+        ("up", f"--archive {STORE}", None),
     ],
 )
-def test_advice_from_the_pod_works_locally(printed, shown):
-    assert rewrite_suggested_commands(printed, Commands(context="prod"), (STORE, TARGET)) == (
-        shown or printed
-    )
+def test_pod_suggests_commands_that_work_locally(called_from_outside, verb, args, shown):
+    expected = args if shown is None else f"--context prod {shown}"
+    assert render_command(verb, args.split()) == f"sturdis {verb} {expected}".strip()
+
+
+def test_pod_shows_the_path_of_the_downloaded_file(called_from_outside):
+    path = Path(f"{task_pod.NEW_IDS_PATH_PREFIX}1.jsonl")
+    assert pod_caller.format_state_path(path) == str(state_folder() / path.name)
 
 
 def build_pod_command(line):
@@ -162,18 +177,6 @@ def test_pod_gets_typed_arguments_and_deployment_addresses(line, sent):
 def test_rejects_local_files(line):
     with pytest.raises(UsageError, match="cannot be combined with --context"):
         build_pod_command(line)
-
-
-def test_rewrites_every_suggested_command_in_json():
-    advice = (
-        f"restore it:\n  sturdis restore {STORE} --loss 1 --into redis://other:6379\n"
-        f"Or accept it:\n  sturdis archive accept {STORE} --loss 1"
-    )
-    commands = Commands(context="prod")
-    as_text = rewrite_suggested_commands(advice, commands, [STORE])
-    as_json = rewrite_suggested_commands(json.dumps(advice), commands, [STORE])
-    assert as_text.count("--context prod") == 2
-    assert json.loads(as_json) == as_text
 
 
 def test_pod_gets_the_local_time_zone_with_dst():

@@ -140,13 +140,12 @@ def _print_report(
 
 
 def _group_to_dict(group: "MissingJobsKey", ids: list[str]) -> dict[str, object]:
-    queue = group.queue
+    from sturdis.model.bullmq.queues import queue_to_dict
+
     return {
         "since_ms": group.gap.since_ms,
         "until_ms": group.gap.until_ms,
-        "prefix": queue.prefix,
-        "queue": queue.name,
-        "db": queue.db or 0,
+        **queue_to_dict(group.queue),
         "state": group.state,
         "ran": group.ran,
         "ids": ids,

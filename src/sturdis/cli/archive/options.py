@@ -22,6 +22,9 @@ from sturdis.cli.shared.output import Output
 if TYPE_CHECKING:
     from sturdis.model.target import TargetRequest
 
+HEARTBEAT_ENV_VAR = "STURDIS_ARCHIVE_HEARTBEAT"
+"""Separate from the `watch` heartbeat, since a shared URL would hide a dead process."""
+
 
 @dataclass(frozen=True)
 class BackupSourceArgs:

@@ -1,6 +1,6 @@
-"""The backup process of `protect`: runs `archive run`, and reports its progress over a socket.
+"""The backup process of `protect`: runs the backup, and reports its progress over a socket.
 
-The socket is standard input. It also carries the arguments, which may contain a password, and the
+The socket is standard input. It also carries the settings, which may contain a password, and the
 supervisor closes it to stop this process.
 """
 
@@ -10,22 +10,24 @@ import select
 import signal
 import socket
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from threading import Thread
-from typing import BinaryIO, Literal
+from typing import BinaryIO
 
 import msgspec
-from msgspec import Struct
 
 from sturdis.__main__ import GC_THRESHOLD
 from sturdis.access import debug_log
 from sturdis.access.local import clock
+from sturdis.cli.archive.options import BackupSourceArgs
 from sturdis.cli.shared import debug
+from sturdis.cli.shared.options import ConnectionOptions
 from sturdis.cli.shared.output import Output
 from sturdis.errors import OK, SturdisError
-from sturdis.model import commands
+from sturdis.model import commands, running_command
 from sturdis.model.auto_restore import ServerChecked
+from sturdis.model.command_line import CommandLine
+from sturdis.protect.messages import BackupProgress, BackupRequest, ProcessState
 from sturdis.text import invocation
 from sturdis.text.redaction import redact_passwords
 
@@ -36,27 +38,6 @@ SIGNAL_DELAY_SECONDS = 0.1
 
 EXPLAINED_CODES = ("archive.store", "archive.behind")
 """The interruptions whose cause the watcher cannot find out by reading."""
-
-ProcessState = Literal["exited", "retrying", "refused"]
-
-
-class BackupRequest(Struct, frozen=True):
-    """The first and only line from the supervisor."""
-
-    arguments: Sequence[str]
-    command: str
-    key_options: Sequence[tuple[str, str]]
-
-
-class BackupProgress(Struct, frozen=True):
-    """A line to the supervisor. Without a `code`, it says that the backup is running."""
-
-    code: str = ""
-    reason: str = ""
-    fix: str = ""
-    state: ProcessState = "exited"
-    checked_run_id: str = ""
-    """If set, the line only says that the restorer has finished with this server process."""
 
 
 def main() -> int:
@@ -73,7 +54,7 @@ def main() -> int:
         debug.start()
     _stop_when_closed(requests)
 
-    from sturdis.cli.archive.run import LISTENER_KEY, run_command
+    from sturdis.cli.archive.backup_process import BackupProcess
     from sturdis.data.archive.exports.run import ExportStoredNotice
     from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 
@@ -93,11 +74,14 @@ def main() -> int:
             report(_describe_error(notice))
 
     output = Output()
+    output.json = request.json
     output.logs_to_stdout = True
+    store = request.settings.store
+    reach = ConnectionOptions(request.password_file, request.tls, request.master_name)
     try:
-        with run_command.make_context("run", [*request.arguments], obj=output) as ctx:
-            ctx.meta[LISTENER_KEY] = on_notice
-            run_command.invoke(ctx)
+        with running_command.running(lambda: CommandLine("protect"), store):
+            target = BackupSourceArgs(store, request.address, reach).server(output, "run")
+            BackupProcess(output, target, request.settings, on_notice).run()
     except SturdisError as error:
         report(_describe_error(error))
         return error.exit_status

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from sturdis.cli.protect.check import PartResult
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import colorize
 from sturdis.errors import CHECK_FAILED, OK
+from sturdis.protect.check import PartResult
 from sturdis.text.units import pluralize
 
 STATUS_COLORS = {"ok": "green", "off": "bold", "unknown": "yellow", "warn": "yellow", "fail": "red"}

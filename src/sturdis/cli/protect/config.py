@@ -1,52 +1,32 @@
-"""Validates the options of `protect`, and translates them for `archive run` and `watch`."""
+"""Validates the options of `protect`, and builds the settings of its parts."""
 
-import math
 import os
-from collections.abc import Callable
-from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from sturdis.access.connect.server import locate
 from sturdis.access.local import memory_guard
 from sturdis.cli import watch
+from sturdis.cli.protect import backup_child
 from sturdis.cli.protect.environment import describe_misspelled_variables
-from sturdis.cli.protect.options import ProtectOptions
 from sturdis.cli.shared.expect import collect_queue_rules
 from sturdis.cli.shared.options import ConnectionOptions
 from sturdis.cli.shared.output import Output
-from sturdis.data.archive import lease
+from sturdis.data.archive.settings import BackupSettings
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stores.store import Store, is_unused
-from sturdis.errors import UsageError, suppress_codes
+from sturdis.errors import UsageError
 from sturdis.health.verify.memory_limit import read_env_limit
 from sturdis.health.watch.settings import WatchSettings
+from sturdis.model import commands
 from sturdis.model.bullmq import expectations
-from sturdis.model.commands import Commands
-from sturdis.model.target import ORIGIN_LOCAL_SERVER, TargetRequest
-from sturdis.text import units
+from sturdis.model.target import ORIGIN_LOCAL_SERVER
+from sturdis.protect.config import ProtectConfig
+from sturdis.protect.messages import BackupRequest
+from sturdis.protect.options import ProtectOptions
 from sturdis.text.env_values import unwrap
-from sturdis.text.invocation import COMMAND_ENV_VAR
-
-NEW_BACKUP_RETENTION_SECONDS = 30 * 86_400.0
-
-MIN_INHERITED_RETENTION_SECONDS = 86_400.0
-"""A shorter recorded period may be a typo: version 0.6.0 read `3m` as three minutes."""
+from sturdis.text.invocation import COMMAND_ENV_VAR, sturdis
 
 COMMAND_HINT = "Run commands in the Sturdis container, or with the same environment variables."
-
-
-@dataclass(frozen=True, repr=False)
-class ProtectConfig:
-    """Everything that the parts of `protect` need to start."""
-
-    options: ProtectOptions
-    target: TargetRequest
-    store: Store | None
-    backup_arguments: list[str]
-    """The arguments for `archive run`, except `--keep`. The address may contain a password."""
-    watch_settings: WatchSettings
-    state_location: str | None
 
 
 def build_config(
@@ -92,9 +72,13 @@ def build_config(
         options=options,
         target=target,
         store=open_store(options.backup) if options.backup else None,
-        backup_arguments=_build_backup_arguments(options, address, reach),
+        backup_module=backup_child.__name__,
+        backup_request=_build_backup_request(output, options, address, reach),
         watch_settings=settings,
         state_location=state_location if options.state else options.backup,
+        make_alert_printer=lambda watcher: (
+            watch.AlertPrinter(output, watcher, settings.ignore).show
+        ),
     )
 
 
@@ -130,58 +114,26 @@ def _reject_invalid_options(options: ProtectOptions, reach: ConnectionOptions) -
         )
 
 
-def _build_backup_arguments(
-    options: ProtectOptions, address: str | None, reach: ConnectionOptions
-) -> list[str]:
-    connection = Commands(
-        password_file=reach.password_file, tls=reach.tls, master_name=reach.master_name
+def _build_backup_request(
+    output: Output, options: ProtectOptions, address: str | None, reach: ConnectionOptions
+) -> BackupRequest:
+    return BackupRequest(
+        settings=BackupSettings(
+            store=options.backup or "",
+            exports=options.exports,
+            thrifty=options.thrifty,
+            auto_restore=options.auto_restore,
+            max_unobserved=options.max_unobserved,
+            expect=tuple(options.expect),
+            snapshot_every=options.snapshot_every,
+            server=options.server or None,
+            adopt=options.adopt,
+        ),
+        address=address or None,
+        password_file=reach.password_file,
+        tls=reach.tls,
+        master_name=reach.master_name,
+        json=output.json,
+        command=sturdis(),
+        key_options=tuple(commands.key_options),
     )
-    flags = {
-        "--auto-restore": options.auto_restore,
-        "--exports": options.exports,
-        "--adopt": options.adopt,
-        "--thrifty": options.thrifty is True,
-        "--no-thrifty": options.thrifty is False,
-    }
-    texts = {"--target": address, "--server": options.server}
-    durations = {
-        "--max-unobserved": options.max_unobserved,
-        "--snapshot-every": options.snapshot_every,
-    }
-    return [
-        *connection.archive_options(),
-        *(flag for flag, is_set in flags.items() if is_set),
-        *(f"{name}={text}" for name, text in texts.items() if text),
-        *(f"{name}={seconds:f}s" for name, seconds in durations.items() if seconds is not None),
-        *(f"--expect={rule}" for rule in options.expect),
-        "--",
-        options.backup or "",
-    ]
-
-
-def choose_retention(
-    store: Store, chosen: float | None, warn: Callable[[str], None] = lambda _text: None
-) -> float:
-    """Return the retention period in seconds. The default never applies to an existing backup.
-
-    Raises:
-        ArchiveError: `archive.store`.
-    """
-    if chosen is not None:
-        return chosen
-    with suppress_codes("archive.key"):  # the backup process reports a wrong key
-        if (record := lease.read(store)) and record.proofs:
-            recorded = record.proofs.keep_ms / 1000 or math.inf
-            if recorded >= MIN_INHERITED_RETENTION_SECONDS:
-                return recorded
-            warn(
-                f"the backup's previous retention of {units.format_duration(recorded)} is less "
-                "than a day, so all restore points are kept. To prune them, set STURDIS_KEEP."
-            )
-            return math.inf
-    return NEW_BACKUP_RETENTION_SECONDS if is_unused(store) else math.inf
-
-
-def describe_retention(seconds: float) -> str:
-    """Return a phrase such as `kept for 30 days`."""
-    return "kept forever" if math.isinf(seconds) else f"kept for {units.format_duration(seconds)}"

@@ -103,7 +103,7 @@ _GENERAL: Section = {
 INTERNAL_VARIABLES = frozenset({
     # Set by Sturdis for its own processes and pods.
     "STURDIS_NOHUP", "STURDIS_PASSWORD", "STURDIS_POD_NAMESPACE", "STURDIS_SHIM",
-    "STURDIS_SHIM_FOLDER", "_STURDIS_COMPLETE",
+    "STURDIS_SHIM_FOLDER", "STURDIS_CALLER", "_STURDIS_COMPLETE",
     # Read by the Google storage client. Sturdis keeps them from replacing prefixed credentials.
     "GOOGLE_SERVICE_ACCOUNT_PATH", "GOOGLE_BASE_URL", "GOOGLE_BEARER_TOKEN",
     # Set by Kubernetes, the shell or Git.

@@ -1,11 +1,12 @@
 """`sturdis protect`: run the backup, the alerts and the dashboard as one service."""
 
 import os
+from functools import partial
 from typing import Any
 
 import click
 
-from sturdis.cli.protect.options import ProtectOptions, protect_options
+from sturdis.cli.protect.options import protect_options
 from sturdis.cli.shared.options import (
     ConnectionOptions,
     connection_options,
@@ -15,6 +16,7 @@ from sturdis.cli.shared.options import (
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import OK
+from sturdis.protect.options import ProtectOptions
 from sturdis.text import invocation
 from sturdis.text.env_values import parse_boolean, read_variable
 
@@ -49,11 +51,12 @@ def command(
         output.json |= bool(read_variable(os.environ, JSON_ENV_VAR, parse_boolean))
         config = build_config(output, ProtectOptions(**values), target, reach)
         if check:
-            from sturdis.cli.protect.check import run_checks
             from sturdis.cli.protect.check_screen import print_results
+            from sturdis.cli.shared.progress import track_task
+            from sturdis.protect.check import run_checks
 
-            return print_results(output, *run_checks(output, config))
-        from sturdis.cli.protect.run import run_service
+            return print_results(output, *run_checks(output, config, partial(track_task, output)))
+        from sturdis.protect.run import run_service
 
         output.logs_to_stdout = True
         return run_service(output, config)

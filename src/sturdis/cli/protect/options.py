@@ -3,8 +3,7 @@
 import functools
 import math
 import re
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -23,34 +22,6 @@ DEFAULT_PORT = 9180
 KEEP_FOREVER = "forever"
 
 _MINUTES_OR_MONTHS = re.compile(r"([0-9]*\.?[0-9]+)\.?\s*m(?![a-z])", re.IGNORECASE)
-
-
-@dataclass(frozen=True, repr=False)
-class ProtectOptions:
-    """The parsed values of `OPTIONS`."""
-
-    backup: str | None
-    keep: float | None
-    """The retention period in seconds, which may be infinite, or None if it was not chosen."""
-    auto_restore: bool
-    max_unobserved: float | None
-    exports: bool
-    thrifty: bool | None
-    adopt: bool
-    snapshot_every: float | None
-    server: str | None
-    notify: Sequence[str]
-    heartbeat: str | None
-    name: str | None
-    link: str | None
-    board: str | None
-    listen: tuple[str, int]
-    every: float | None
-    repeat: float
-    ignore: Sequence[str]
-    expect: Sequence[str]
-    error_texts: bool
-    state: str | None
 
 
 def _option(

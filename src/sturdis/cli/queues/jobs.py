@@ -478,7 +478,6 @@ class _ActionOutcome:
             "target": self.target,
             **queue_name_fields(plan.queue),
             "dry_run": self.dry_run,
-            "jobs": selected if self.changed is None else self.changed,  # both were released
             "selected": selected,
             "changed_jobs": self.changed or 0,
             "export": self.file and str(self.file.absolute()),

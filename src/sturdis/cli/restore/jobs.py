@@ -30,6 +30,7 @@ from sturdis.model.bullmq.queues import Queue, queue_to_dict
 from sturdis.model.bullmq.text import escape_unprintable
 from sturdis.model.command_line import CommandLine
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands, escape_positionals
+from sturdis.model.pod_caller import format_state_path
 from sturdis.model.running_command import suggest
 from sturdis.queues import restore
 from sturdis.text import units
@@ -417,7 +418,9 @@ def _iter_result_notes(
     if result.undone:
         yield f"Undid {pluralize(result.undone, 'fix', 'fixes')}."
     if result.renamed:
-        where = f" The new IDs are listed in {mapping_path}" if mapping_path else ""
+        where = (
+            f" The new IDs are listed in {format_state_path(mapping_path)}" if mapping_path else ""
+        )
         yield f"{_format_job_ids(result.renamed)} got a new ID of the form ID-TIMESTAMP.{where}"
     if origin.repeat:  # with --again, it would repeat the jobs that were just restored
         origin = replace(origin, repeat=origin.repeat.without("--again"))
@@ -519,7 +522,7 @@ def _result_to_dict(
         "before": result.before,
         "conflicts": _serialize_jobs(result.conflicts, origin),
         "renamed": _serialize_jobs(result.renamed, origin),
-        "new_ids_file": mapping_path and str(mapping_path),
+        "new_ids_file": mapping_path and format_state_path(mapping_path),
         "duplicates": _serialize_jobs(result.duplicates, origin),
         "stuck_parents": result.stuck_parents,
         "parents_gone_on": len(result.parents_gone_on),

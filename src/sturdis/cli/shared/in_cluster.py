@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import os
-import re
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -21,7 +20,8 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import get_text_width, is_terminal
 from sturdis.errors import ClusterError, UsageError
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
-from sturdis.text.invocation import COMMAND_ENV_VAR, DEFAULT_COMMAND, sturdis
+from sturdis.model.pod_caller import CALLER_ENV_VAR, PodCaller
+from sturdis.text.invocation import COMMAND_ENV_VAR, sturdis
 
 if TYPE_CHECKING:
     from sturdis.data.restore.in_cluster import TaskPod
@@ -35,9 +35,6 @@ LOCAL_OPTIONS = (
     "--tls-server-name", "--tls-insecure", "--master-name",
 )  # fmt: skip
 """Options that specify a local file or a server and cannot be used with `--context`."""
-
-RAW_OUTPUT_COMMANDS = ("log",)
-"""Commands that print job data. Their stdout is relayed without rewriting suggested commands."""
 
 
 def cluster_options(command: Command) -> Command:
@@ -90,21 +87,15 @@ def _run_in_pod(
     user_args = build_pod_args(ctx)
     commands = options.make_command_builder(spec_file, environment)
     request = ClusterRequest(where.context, where.namespace, None, commands)
-    zone = to_posix_timezone(os.environ.get("TZ", "/etc/localtime"))
-    environ = {"TZ": zone, "COLUMNS": str(get_text_width(sys.stdout))}
-    environ |= {} if sturdis() == DEFAULT_COMMAND else {COMMAND_ENV_VAR: sturdis()}
-    environ |= {"NO_COLOR": "1"} if os.environ.get("NO_COLOR") else {}
-    # An older image would reject the option, but ignores the variable.
-    if debug_log.is_enabled():
-        environ[debug_log.DEBUG_ENV_VAR] = "1"
     with contextlib.ExitStack() as stack:
         cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
         with spinner("Starting a pod to run the command"):
+            build_environ = functools.partial(build_pod_environ, cluster.commands)
             task_context = in_cluster.start_task_pod(
-                cluster, spec, environ, with_server="server" in ctx.params
+                cluster, spec, build_environ, with_server="server" in ctx.params
             )
             task = stack.enter_context(task_context)
-        relay = _PodRelay(task, cluster.commands, rewrites=ctx.info_name not in RAW_OUTPUT_COMMANDS)
+        relay = _PodRelay(task)
         if ctx.info_name == "restore":
             stack.callback(_save_new_ids, output, task)  # also after Ctrl-C
         status = relay.run([*user_args, *iter_implied_args(ctx, task.archived)])
@@ -115,6 +106,28 @@ def _run_in_pod(
             f"`{DEFAULT_COMMANDS.sturdis('apply')}`",
         )
     return status
+
+
+def build_pod_environ(commands: Commands, endpoints: "BackupEndpoints") -> dict[str, str]:
+    """Return the variables that make the pod's output fit this machine."""
+    from sturdis.access.local.server_registry import state_folder
+    from sturdis.model.render.task_pod import SERVER_BINARY_PATH
+
+    state_prefix = ""
+    with contextlib.suppress(OSError):  # `_save_new_ids` reports it
+        state_prefix = f"{state_folder()}{os.sep}"
+    implied = (endpoints.store, SERVER_BINARY_PATH)
+    environ = {
+        "TZ": to_posix_timezone(os.environ.get("TZ", "/etc/localtime")),
+        "COLUMNS": str(get_text_width(sys.stdout)),
+        COMMAND_ENV_VAR: sturdis(),
+        CALLER_ENV_VAR: PodCaller(commands.archive_options(), implied, state_prefix).encode(),
+    }
+    if os.environ.get("NO_COLOR"):
+        environ["NO_COLOR"] = "1"
+    if debug_log.is_enabled():
+        environ[debug_log.DEBUG_ENV_VAR] = "1"
+    return environ
 
 
 def _save_new_ids(output: Output, task: "TaskPod") -> None:
@@ -129,19 +142,6 @@ def _save_new_ids(output: Output, task: "TaskPod") -> None:
             "cannot copy the list of new job IDs from the pod. New IDs have the form ID-TIMESTAMP",
             why=why or "",
         )
-
-
-def rewrite_pod_paths(text: str) -> str:
-    """Replace in-pod `new-ids` file paths with the paths of the local copies."""
-    from sturdis.access.local.server_registry import state_folder
-    from sturdis.model.render.task_pod import NEW_IDS_PATH_PREFIX
-
-    if NEW_IDS_PATH_PREFIX in text:
-        with contextlib.suppress(OSError):  # `_save_new_ids` reports it
-            return text.replace(
-                NEW_IDS_PATH_PREFIX, str(state_folder() / Path(NEW_IDS_PATH_PREFIX).name)
-            )
-    return text
 
 
 def build_pod_args(ctx: click.Context) -> list[str]:
@@ -216,82 +216,23 @@ def to_posix_timezone(name: str) -> str:
     return f"<{now.tm_zone}>{'-' if now.tm_gmtoff > 0 else ''}{hours}:{minutes:02}"
 
 
-_PROGRAM_PATTERN = re.compile(f"(?:{re.escape(sturdis())}|sturdis) ")
-"""Matches the program name in the pod's suggested commands; older images always print `sturdis`."""
-
-_SUGGESTION_PATTERN = re.compile(
-    rf"{_PROGRAM_PATTERN.pattern}(restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b"
-    r"((?:(?!\\n)[^\r\n`\";])*)"  # in JSON, a line ends with a backslash and an n
-)
-
-
-def rewrite_suggested_commands(text: str, commands: Commands, implied: Sequence[str]) -> str:
-    """Rewrite suggested commands in the pod's output so that they can be run locally.
-
-    Args:
-        text: The pod's output.
-        commands: Builds commands that select the deployment.
-        implied: The backup location, server and binary implied by `--context`.
-    """
-    values = "|".join(re.escape(item) for item in (*implied, "STORE", "TARGET"))
-    option = "(?:--(?:into|target|server)[ =])?"
-    implied_pattern = re.compile(rf" (?:--replace|{option}'?(?:{values})'?)(?![\w/])")
-
-    def rewrite(match: re.Match[str]) -> str:
-        if re.search(r"--into (?:DIR|PLACE)|--server PATH", match[2]):
-            return match[0]  # already meant to be run locally
-        rest = re.sub(rf" {option}redis://\S+", "", implied_pattern.sub("", match[2]))
-        return commands.sturdis(match[1]) + rest
-
-    return _SUGGESTION_PATTERN.sub(rewrite, text)
-
-
 class _PodRelay:
     """Connects the command in the pod to this process's input and output."""
 
-    def __init__(self, task: "TaskPod", commands: Commands, *, rewrites: bool) -> None:
-        from sturdis.model.render import task_pod
-
+    def __init__(self, task: "TaskPod") -> None:
         self._task = task
-        self._rewrites = rewrites
-        self._commands = commands
-        self._has_terminal = all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr)))
-        self._implied = (task.archived.store, task.archived.target, task_pod.SERVER_BINARY_PATH)
-        self._partial_lines: dict[int, bytes] = {}
-        """Incomplete lines buffered for rewriting, keyed by channel."""
         self.saw_unknown_option = False
 
     def run(self, words: Sequence[str]) -> int:
         """Run Sturdis in the pod, interactively if this process has a terminal."""
-        terminal = self._has_terminal
-        with _raw_terminal() if terminal else _open_empty_stdin() as stdin:
-            status = self._task.run(words, stdin, self._on_data, terminal=terminal)
-            for channel, rest in self._partial_lines.items():
-                self._print(channel, rest)
-        return status
-
-    def _on_data(self, channel: int, data: bytes) -> None:
-        data = self._partial_lines.pop(channel, b"") + data
-        last_line = data.rpartition(b"\n")[2]
-        # Buffer an incomplete line so that it can be rewritten. On a terminal, prompts and progress
-        # must appear at once, so only a line with a suggested command is buffered.
-        can_buffer = not self._has_terminal or _PROGRAM_PATTERN.search(
-            last_line.decode(errors="replace")
-        )
-        if self._rewrites and can_buffer:
-            data = data.removesuffix(last_line)
-            self._partial_lines[channel] = last_line
-        self._print(channel, data)
+        has_terminal = all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr)))
+        with _raw_terminal() if has_terminal else _open_empty_stdin() as stdin:
+            return self._task.run(words, stdin, self._print, terminal=has_terminal)
 
     def _print(self, channel: int, data: bytes) -> None:
         from sturdis.access.kubernetes.streams import STDERR
 
         self.saw_unknown_option |= b"No such option" in data
-        if self._rewrites or channel == STDERR:
-            text = rewrite_suggested_commands(
-                data.decode(errors="surrogateescape"), self._commands, self._implied
-            )
-            data = rewrite_pod_paths(text).encode(errors="surrogateescape")
         click.echo(data, nl=False, err=channel == STDERR)
 
 

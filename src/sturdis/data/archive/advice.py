@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.pod_caller import get_caller
 from sturdis.text.invocation import pod_namespace
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ def build_list_losses_command(advice: BackupCommandBuilder, *options: str) -> st
     Returns an empty string in Kubernetes, where `restore --context` without queues would replace
     all data.
     """
-    if not advice.target or pod_namespace():
+    if not advice.target or pod_namespace() or get_caller():
         return ""
     return DEFAULT_COMMANDS.sturdis(
         "restore", advice.store, "--into", advice.target, *advice.options, *options

@@ -59,8 +59,8 @@ class UnplacedKeys:
     keys: int
     by_prefix: Mapping[str, int]
     """Key counts by prefix (the queue, for BullMQ), most frequent first."""
-    lowest: int
-    highest: int | None
+    lowest_database: int
+    highest_database: int | None
     """The highest database that the keys could belong to, or None if unbounded."""
 
 

@@ -111,14 +111,18 @@ class TaskPod:
 
 @contextmanager
 def start_task_pod(
-    cluster: Cluster, spec: Spec, environ: Mapping[str, str], *, with_server: bool
+    cluster: Cluster,
+    spec: Spec,
+    build_environ: Callable[[BackupEndpoints], Mapping[str, str]],
+    *,
+    with_server: bool,
 ) -> Iterator[TaskPod]:
     """Start a temporary pod based on the backup deployment, and delete it on exit.
 
     Args:
         cluster: The Kubernetes cluster.
         spec: Identifies the deployment. All other settings are read from the cluster.
-        environ: Environment variables for the command.
+        build_environ: Returns the environment variables for the command.
         with_server: Whether to give the pod the server binary and enough memory for the data.
 
     Raises:
@@ -135,12 +139,13 @@ def start_task_pod(
     if with_server and stateful_set is None:
         raise _no_backup_error(cluster, spec, f"statefulset/{spec.name} does not exist")
     ref = Ref(POD, f"{name}-{secrets.token_hex(3)}", spec.namespace)
-    manifest = task_pod.build_pod(ref.name, archiver, stateful_set, environ)
+    endpoints = task_pod.extract_backup_endpoints(archiver)
+    manifest = task_pod.build_pod(ref.name, archiver, stateful_set, build_environ(endpoints))
     try:
         cluster.apply(manifest)
         _await_running(cluster, ref)
         image = manifest["spec"]["containers"][0]["image"]
-        yield TaskPod(cluster, ref, task_pod.extract_backup_endpoints(archiver), image)
+        yield TaskPod(cluster, ref, endpoints, image)
     finally:
         with (
             signals.suppress_signals(),

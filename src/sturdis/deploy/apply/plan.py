@@ -5,6 +5,8 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any, Protocol
 
+from msgspec import to_builtins
+
 from sturdis.access.kubernetes import owners
 from sturdis.access.kubernetes.progress import is_current
 from sturdis.access.kubernetes.rbac import Permission
@@ -102,6 +104,15 @@ class ApplyStep:
     def is_change(self) -> bool:
         """Whether this step modifies the cluster."""
         return self.action in MUTATING_ACTIONS
+
+    def to_dict(self) -> dict[str, object]:
+        """Return the JSON fields that `apply` and `grow` share."""
+        return {
+            "action": self.action.value,
+            "object": str(self.ref),
+            "note": self.note,
+            "changes": to_builtins(self.changes),
+        }
 
 
 @dataclass(frozen=True)

@@ -78,7 +78,8 @@ class BackedUpLoss(Struct, frozen=True):
 class Diagnosis(Struct, frozen=True):
     """A diagnosed problem.
 
-    Use `create` and `revise`, which render `seen`, `why` and `do` from the explanation.
+    `watch` stores findings with their text, so `seen`, `why` and `do` are fields. Use `create` and
+    `revise`, which render them from the explanation.
     """
 
     id: str
@@ -122,7 +123,7 @@ class Diagnosis(Struct, frozen=True):
     depends_on_order: bool = False
     """Whether the order of events supported or refuted a cause, so the timeline is evidence."""
     structure: Explanation | None = None
-    """None if the finding was built from text or stored by an older version. See `explanation`."""
+    """None in a stored finding that has only its text. See `explanation`."""
     cause_place: str = ""
     """The queue of the `caused_by` finding, if that is another queue. See `queue_label`."""
 

@@ -1,15 +1,14 @@
 """The `Check` type, and accessors that raise `InconclusiveCheckError` for a missing fact."""
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar, Unpack
+from typing import TypeVar
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from sturdis.health.verify.checks.advice import suggest_config_get, suggest_info
 from sturdis.model import servers
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.model.explanation import Explanation, ExplanationParts
+from sturdis.model.explanation import Explained
 from sturdis.model.facts import (
     SKIPPED_WRITE_CHECK,
     ClusterFacts,
@@ -45,30 +44,14 @@ NEEDS_WRITE_VARIANT = "needs_write"
 PAUSED_VARIANT = "paused"
 
 
-class CheckResult(Struct, frozen=True):
-    """The result of a check: a verdict, the evidence and the suggested next steps."""
+class CheckResult(Explained, frozen=True):
+    """The result of a check. The explanation's impact overrides `Check.why`."""
 
     verdict: Verdict
-    seen: str
-    do: str = ""
     problem: str = ""
     """Overrides the `Check.problem` headline if not empty."""
-    why: str = ""
-    """Overrides the `Check.why` explanation if not empty."""
     variant: str = ""
     """See `Finding.variant`."""
-    structure: Explanation | None = None
-    """None if the result was built from text. See `explanation`."""
-
-    @property
-    def explanation(self) -> Explanation:
-        """The summary, evidence and steps."""
-        return self.structure or Explanation.from_text(self.seen, self.why, self.do)
-
-    def revise(self, **parts: Unpack[ExplanationParts]) -> "CheckResult":
-        """Return a copy in which the given parts of the explanation are replaced."""
-        revised = self.explanation.revise(**parts)
-        return replace(self, seen=revised.seen, why=revised.why, do=revised.do, structure=revised)
 
 
 class Check(Struct, frozen=True):
@@ -93,13 +76,10 @@ class Check(Struct, frozen=True):
         return Finding(
             check=self.id,
             promise=self.promise,
-            seen=explanation.seen,
             verdict=result.verdict,
-            why=explanation.why,
-            do=explanation.do,
             problem=result.problem or self.problem,
             variant=result.variant,
-            structure=explanation,
+            explanation=explanation,
         )
 
 
@@ -113,7 +93,7 @@ class InconclusiveCheckError(Exception):
 
 def pass_result(seen: str, *, evidence: Iterable[str] = ()) -> CheckResult:
     """Return a passing result."""
-    return CheckResult(Verdict.PASS, "").revise(summary=seen, evidence=evidence)
+    return CheckResult(Verdict.PASS).revise(summary=seen, evidence=evidence)
 
 
 def warn_result(
@@ -125,7 +105,7 @@ def warn_result(
     listing: Iterable[str] = (),
 ) -> CheckResult:
     """Return a warning: the requirement is met, but at risk."""
-    result = CheckResult(Verdict.WARN, "", problem=problem)
+    result = CheckResult(Verdict.WARN, problem=problem)
     return result.revise(summary=seen, evidence=evidence, listing=listing, steps=do)
 
 
@@ -140,13 +120,13 @@ def fail_result(
     variant: str = "",
 ) -> CheckResult:
     """Return a failure. `seen` is its one-sentence summary."""
-    result = CheckResult(Verdict.FAIL, "", problem=problem, variant=variant)
+    result = CheckResult(Verdict.FAIL, problem=problem, variant=variant)
     return result.revise(summary=seen, evidence=evidence, listing=listing, impact=why, steps=do)
 
 
 def unknown_result(reason: str, do: StepsLike, *, variant: str = "") -> CheckResult:
     """Return an inconclusive result."""
-    return CheckResult(Verdict.UNKNOWN, "", variant=variant).revise(summary=reason, steps=do)
+    return CheckResult(Verdict.UNKNOWN, variant=variant).revise(summary=reason, steps=do)
 
 
 def unavailable_result(fact: Unavailable, do: StepsLike) -> CheckResult:
@@ -162,7 +142,7 @@ def unavailable_result(fact: Unavailable, do: StepsLike) -> CheckResult:
 
 def not_applicable(reason: str, do: StepsLike, *, variant: str = "") -> CheckResult:
     """Return a "not applicable" result for something that is absent or inaccessible."""
-    return CheckResult(Verdict.NOT_APPLICABLE, "", variant=variant).revise(summary=reason, steps=do)
+    return CheckResult(Verdict.NOT_APPLICABLE, variant=variant).revise(summary=reason, steps=do)
 
 
 def require_fact(fact: Fact | Unavailable | NotVisible, do: StepsLike) -> Fact:

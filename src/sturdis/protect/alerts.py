@@ -8,8 +8,6 @@ from typing import TYPE_CHECKING
 
 from sturdis.access.deadline import start_call
 from sturdis.access.local import clock
-from sturdis.cli.shared.output import Output
-from sturdis.cli.watch import AlertPrinter
 from sturdis.errors import SturdisError
 from sturdis.health.doctor.catalog import get_entry
 from sturdis.health.doctor.diagnosis import Diagnosis
@@ -21,6 +19,7 @@ from sturdis.health.watch.run import Watcher
 from sturdis.health.watch.service import WatchService
 from sturdis.health.watch.view import WatchView
 from sturdis.model.report import Severity
+from sturdis.protect.config import ProtectConfig, ServiceLog
 from sturdis.text.redaction import redact_passwords
 
 if TYPE_CHECKING:
@@ -34,7 +33,10 @@ FAILURES_BEFORE_ALERT = 3
 class AlertSupervisor:
     """Restarts the watcher after an error."""
 
-    def __init__(self, output: Output, service: WatchService, stop: Event) -> None:
+    def __init__(
+        self, output: ServiceLog, config: ProtectConfig, service: WatchService, stop: Event
+    ) -> None:
+        self._config = config
         self._output = output
         self._service = service
         self._stop = stop
@@ -64,10 +66,10 @@ class AlertSupervisor:
         has_returned.set()
 
     def _make_listener(self, watcher: Watcher) -> Callable[[WatchView], None]:
-        printer = AlertPrinter(self._output, watcher, self._service.settings.ignore)
+        print_alerts = self._config.make_alert_printer(watcher)
 
         def on_check(view: WatchView) -> None:
-            printer.show(view)
+            print_alerts(view)
             self._failures = 0
             self._record_deliveries()
             if alert := self._open_alert:

@@ -4,21 +4,18 @@ import math
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct, structs
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.redis import client
-from sturdis.cli.archive.run import THRIFTY_FLUSH_SECONDS
-from sturdis.cli.protect.backup import describe_error
-from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
-from sturdis.cli.shared import progress
-from sturdis.cli.shared.output import Output
 from sturdis.data.archive import cost, preflight
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.ownership import admission, observing, records
 from sturdis.data.archive.restorability import RestoreForecast
+from sturdis.data.archive.settings import THRIFTY_FLUSH_SECONDS
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import is_bucket, open_store
 from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS
@@ -36,6 +33,9 @@ from sturdis.health.watch.service import WatchService
 from sturdis.health.watch.state import default_state_dir, not_writable_error
 from sturdis.model import servers
 from sturdis.model.provisional import CONFIRMATION_HINT, PROVISIONAL_REASON
+from sturdis.protect.backup import describe_error
+from sturdis.protect.config import ProtectConfig, ServiceLog
+from sturdis.protect.retention import choose_retention, describe_retention
 from sturdis.text.units import capitalize, format_list, pluralize
 
 if TYPE_CHECKING:
@@ -57,8 +57,12 @@ class PartResult(Struct, frozen=True):
     fix: str = ""
 
 
-def run_checks(output: Output, config: ProtectConfig) -> tuple[list[PartResult], int | None]:
-    """Return the results, and the number of queues if it is known."""
+def run_checks(
+    output: ServiceLog,
+    config: ProtectConfig,
+    track: Callable[[str], AbstractContextManager[object]],
+) -> tuple[list[PartResult], int | None]:
+    """Return the results, and the number of queues if it is known. `track` shows progress."""
     checker = _Checker(output, config)
     checks: Mapping[str, Callable[[], Iterator[PartResult]]] = {
         "Redis": checker.check_redis,
@@ -73,7 +77,7 @@ def run_checks(output: Output, config: ProtectConfig) -> tuple[list[PartResult],
     results: list[PartResult] = []
     for part, check in checks.items():
         try:
-            with progress.track_task(output, f"Checking: {part}"):
+            with track(f"Checking: {part}"):
                 results.extend(check())
         except SturdisError as error:
             failure = describe_error(error)
@@ -84,7 +88,7 @@ def run_checks(output: Output, config: ProtectConfig) -> tuple[list[PartResult],
 class _Checker:
     """The checks, in order. Each uses what the earlier ones have found out."""
 
-    def __init__(self, output: Output, config: ProtectConfig) -> None:
+    def __init__(self, output: ServiceLog, config: ProtectConfig) -> None:
         self._output = output
         self._config = config
         self._options = config.options

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from sturdis.access import deadline
 from sturdis.access.local import clock
-from sturdis.cli.protect.backup import BackupSupervisor
+from sturdis.protect.backup import BackupSupervisor
 
 if TYPE_CHECKING:
     from concurrent import futures

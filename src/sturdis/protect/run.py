@@ -9,15 +9,14 @@ from threading import Event, Thread
 
 from sturdis.access import deadline, system
 from sturdis.access.local import clock, signals
-from sturdis.cli.protect.alerts import AlertSupervisor
-from sturdis.cli.protect.backup import BackupSupervisor
-from sturdis.cli.protect.config import ProtectConfig
-from sturdis.cli.protect.readiness import RestoreReadiness
-from sturdis.cli.shared.output import Output
 from sturdis.errors import OK, SturdisError
 from sturdis.health.watch.page.server import PASSWORD_ENV_VAR, DashboardServer
 from sturdis.health.watch.remote.identity import read_info
 from sturdis.health.watch.service import WatchService
+from sturdis.protect.alerts import AlertSupervisor
+from sturdis.protect.backup import BackupSupervisor
+from sturdis.protect.config import ProtectConfig, ServiceLog
+from sturdis.protect.readiness import RestoreReadiness
 
 FIRST_CHECK_DELAY_SECONDS = 15.0
 """How long the first check waits for the backup, and for a Redis that starts at the same time."""
@@ -35,7 +34,7 @@ SIGNAL_POLL_SECONDS = 0.25
 LISTEN_RETRY_SECONDS = 2.0
 
 
-def run_service(output: Output, config: ProtectConfig) -> int:
+def run_service(output: ServiceLog, config: ProtectConfig) -> int:
     """Run until a stop signal arrives, and return the exit code."""
     stop = Event()
     backup = BackupSupervisor(output, config, config.store) if config.store else None
@@ -62,7 +61,7 @@ def run_service(output: Output, config: ProtectConfig) -> int:
                 FIRST_CHECK_DELAY_SECONDS,
                 every=SIGNAL_POLL_SECONDS,
             )
-        AlertSupervisor(output, service, stop).run()
+        AlertSupervisor(output, config, service, stop).run()
 
     # Repeated signals are harmless: Heroku sends one, and the npm launcher forwards another.
     received_signals: list[int] = []
@@ -114,7 +113,7 @@ def _start_thread(work: Callable[[], None]) -> Thread:
 
 
 def _serve_dashboard(
-    output: Output,
+    output: ServiceLog,
     service: WatchService,
     listen: tuple[str, int],
     stop: Event,

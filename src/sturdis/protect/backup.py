@@ -1,4 +1,4 @@
-"""Keeps `archive run` running in a child process, so that neither part can stall the other."""
+"""Keeps the backup running in a child process, so that neither part can stall the other."""
 
 import math
 import os
@@ -10,12 +10,9 @@ from dataclasses import replace
 from threading import Event, Lock
 
 import msgspec
+from msgspec import structs
 
 from sturdis.access.connect.server import at_address
-from sturdis.cli.protect import backup_child
-from sturdis.cli.protect.backup_child import BackupProgress, BackupRequest
-from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
-from sturdis.cli.shared.output import Output
 from sturdis.data.archive import layout
 from sturdis.data.archive.lease import OTHER_SERVER_CODES
 from sturdis.data.archive.ownership.admission import OtherDeploymentError
@@ -24,9 +21,10 @@ from sturdis.data.archive.ownership.records import read_provisional_ms
 from sturdis.data.archive.stores.store import Store, exists
 from sturdis.errors import OK, OUTAGE_CODES, ArchiveError, SturdisError
 from sturdis.health.watch.alerting.protection import ProcessFailure
-from sturdis.model import commands
 from sturdis.model.provisional import CONFIRMATION_HINT, PROVISIONAL_REASON
-from sturdis.text.invocation import sturdis
+from sturdis.protect.config import ProtectConfig, ServiceLog
+from sturdis.protect.messages import BackupProgress, BackupRequest
+from sturdis.protect.retention import choose_retention, describe_retention
 from sturdis.text.redaction import redact_passwords
 from sturdis.text.units import capitalize
 
@@ -61,7 +59,7 @@ def describe_error(error: SturdisError) -> ProcessFailure:
 class BackupSupervisor:
     """Starts the backup once Redis and the location respond, and restarts it when it exits."""
 
-    def __init__(self, output: Output, config: ProtectConfig, store: Store) -> None:
+    def __init__(self, output: ServiceLog, config: ProtectConfig, store: Store) -> None:
         self._output = output
         self._config = config
         self._store = store
@@ -159,19 +157,16 @@ class BackupSupervisor:
                 "(STURDIS_AUTO_RESTORE, STURDIS_KEEP)."
             )
         at_address(replace(config.target, on_eviction_risk=None), reads_only=True)
-        arguments = ["--json"] if self._output.json else []
-        if math.isfinite(self._retention):
-            arguments.append(f"--keep={self._retention:f}s")
-        return BackupRequest(
-            [*arguments, *config.backup_arguments], sturdis(), commands.key_options
-        )
+        keep = self._retention if math.isfinite(self._retention) else None
+        request = config.backup_request
+        return structs.replace(request, settings=structs.replace(request.settings, keep=keep))
 
     def _run_child(self, request: BackupRequest) -> ProcessFailure:
         channel, child_end = socket.socketpair()
         failure = None
         with channel:
             with child_end, self._lock:
-                command = (sys.executable, "-P", "-m", backup_child.__name__)
+                command = (sys.executable, "-P", "-m", self._config.backup_module)
                 environ = {**os.environ, NAME_VARIABLE: self._config.options.name or ""}
                 process = subprocess.Popen(command, stdin=child_end.fileno(), env=environ)
                 channel.sendall(msgspec.json.encode(request) + b"\n")
