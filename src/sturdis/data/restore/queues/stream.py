@@ -108,7 +108,7 @@ class _ChainSpan(Struct, frozen=True):
             unchecked, sum(entry.count for entry in objects), on_progress, doing
         ):
             if previous:
-                conn = layout.Link(previous.head.end, previous.sha256)
+                conn = layout.ChainEnd(previous.head.end, previous.sha256)
                 layout.require_successor(
                     self.chain.name, segment.head, previous.head.number + 1, conn
                 )
