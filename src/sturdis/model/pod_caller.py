@@ -4,7 +4,6 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from itertools import pairwise
-from pathlib import PurePath
 
 from sturdis.model.address import has_scheme
 
@@ -62,6 +61,6 @@ def get_caller() -> PodCaller | None:
     return _caller
 
 
-def format_state_path(path: PurePath) -> str:
+def format_state_path(path: object) -> str:
     """Return where the user finds a file that this process wrote to its state directory."""
-    return _caller.state_prefix + path.name if _caller else str(path)
+    return _caller.state_prefix + str(path).rpartition("/")[2] if _caller else str(path)
