@@ -7,7 +7,7 @@ from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivit
 from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.watch.activity import AffectedJobs, JobStats, QueueActivity
 from sturdis.health.watch.alerting.tracking import update_tracked_findings
-from sturdis.health.watch.notices import (
+from sturdis.health.watch.outcomes import (
     OUTCOME_FAILED_JOBS_REMAIN,
     OUTCOME_JOBS_REMOVED,
     OUTCOME_POSSIBLE_LOSS,

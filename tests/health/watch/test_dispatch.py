@@ -9,11 +9,12 @@ from msgspec.structs import replace
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
 from sturdis.health.watch.alerting.tracking import TrackedFinding, update_tracked_findings
-from sturdis.health.watch.notices import OUTCOME_FAILED_JOBS_REMAIN, OUTCOME_PARTLY_RESOLVED, Notice
+from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify import silence
 from sturdis.health.watch.notify.calls import CallFailure
 from sturdis.health.watch.notify.delivery import AlertDestination
 from sturdis.health.watch.notify.dispatch import WARMUP_CHECKS, DeploymentLabels, Dispatcher
+from sturdis.health.watch.outcomes import OUTCOME_FAILED_JOBS_REMAIN, OUTCOME_PARTLY_RESOLVED
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.state import StateFolder
 from sturdis.model.bullmq.coverage import SearchCoverage

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from sturdis.health.doctor.catalog import CATALOG
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.watch.alerting import recovery
-from sturdis.health.watch.notices import OUTCOMES_BY_NOTE, Notice, add_details_command
+from sturdis.health.watch.notices import Notice, add_details_command
 from sturdis.health.watch.notify import incidents
 from sturdis.health.watch.notify.markup import (
     escape_discord_title,
@@ -21,6 +21,7 @@ from sturdis.health.watch.notify.markup import (
     render_markdown,
 )
 from sturdis.health.watch.notify.message import TRUNCATION_NOTE, AlertMessage, Priority
+from sturdis.health.watch.outcomes import OUTCOMES_BY_NOTE
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import DEFAULT_COMMANDS

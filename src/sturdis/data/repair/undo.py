@@ -12,6 +12,7 @@ from pathlib import Path
 from sturdis.access.local import signals
 from sturdis.data.repair import copies, markers, original
 from sturdis.data.repair.folder import RepairFolder, translate_read_errors
+from sturdis.data.repair.legacy import find_legacy_backup
 from sturdis.data.repair.markers import REPAIRED_FILENAME
 from sturdis.errors import DataError
 from sturdis.model.aof import guard
@@ -91,9 +92,9 @@ def _find_last_repair(folder: RepairFolder) -> tuple[Path, Sequence[str]] | None
     """
     record = folder.parts / REPAIRED_FILENAME
     if not os.path.lexists(record):
-        if backup := markers.find_legacy_backup(folder.path):
+        if backup := find_legacy_backup(folder.path):
             return backup, ()
-        if backup := markers.find_legacy_backup(folder.path, any_owner=True):
+        if backup := find_legacy_backup(folder.path, any_owner=True):
             raise _untrusted_error(folder, backup)
         return None
     if marker := folder.read_last_repair():

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from sturdis.data.archive.layout import format_time_ms
-from sturdis.data.restore.queues.choice import MAX_SEARCHED_EXPORTS
+from sturdis.data.restore.queues.legacy import MAX_COMPARED_EXPORTS
 from tests.support.backup_sites import HOUR_MS, ExportsEnv, build_add_script, build_finish_script
 from tests.support.running import sturdis
 
@@ -45,7 +45,7 @@ def test_finds_drain_in_legacy_backup(backup_env):
     backup_env.app(build_add_script("mails", 3, LATER))
     record = backup_env.export()
     backup_env.app(DRAIN)
-    for _export in range(MAX_SEARCHED_EXPORTS + 5):
+    for _export in range(MAX_COMPARED_EXPORTS + 5):
         record = backup_env.export(record)
     assert restore_as_old(backup_env, "--all-queues")["jobs"] == 3
 

@@ -1,13 +1,12 @@
 """Selects which bulk deletions to restore from a backup in export mode.
 
 Bulk deletions include flushes and drains. The change log records job changes between exports.
-Legacy exports come from older versions of Sturdis, which did not record deletions.
 """
 
 import math
 from collections.abc import Iterator, Sequence
 from functools import cached_property, partial
-from itertools import chain, islice, pairwise
+from itertools import chain, islice
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -17,7 +16,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.ledger import bulk_deletions
-from sturdis.data.archive.exports.ledger.recording import LossFindings, ObservedServerState
+from sturdis.data.archive.exports.ledger.recording import LossFindings
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
     MAX_DELETIONS_PER_EXPORT,
@@ -34,6 +33,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues import selection
 from sturdis.data.restore.queues.export_parts import ExportPart
+from sturdis.data.restore.queues.legacy import LegacyExportSearch
 from sturdis.data.restore.queues.outcomes import UnrestoredDeletion
 from sturdis.data.restore.queues.selection import DeletionCandidate, DeletionSelection
 from sturdis.errors import ArchiveError, UsageError
@@ -44,9 +44,8 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 DRAIN_KINDS = ("drain", "clean")
 """Deletion kinds that leave the queue's counters and events intact, unlike a flush."""
 
-# Limits on the search for unrecorded deletions when no time is specified.
-MAX_SEARCHED_EXPORTS = 120
-MAX_SEARCHED_BYTES = 64 << 20
+MAX_LISTED_DELETIONS = 120
+"""How many closed deletions are read when no time is specified."""
 
 
 class ExportChoice(Struct, frozen=True):
@@ -86,8 +85,7 @@ class ExportDeletionFinder:
         self._temp_store = scratch
         self._sentinels = sentinels
         self.listing = storage.filter_decryptable(store, require_listing(store))
-        self._unsearched_ms = 0
-        """Legacy exports older than this time were not searched."""
+        self._legacy = LegacyExportSearch(store, scratch, self._filter_queues)
 
     def choose(self, wanted: plan.RequestedPoint, *, only: bool = False) -> ExportChoice:
         """Select all deletions after a time, or the one matching `latest` or `before:KIND`."""
@@ -165,7 +163,7 @@ class ExportDeletionFinder:
         return later
 
     def _select_single(self, kind: str) -> DeletionSelection:
-        # Older versions recorded only deleted queues, and searching for other deletions is slow.
+        # Comparing legacy exports is slow, and their records already have the deleted queues.
         is_searching = kind in (*DRAIN_KINDS, "del")
         candidates = self._list_candidates(None, is_searching=is_searching)
         has_open = any(
@@ -179,8 +177,8 @@ class ExportDeletionFinder:
         raise _not_in_backup_error(self._store, what, self._describe_search())
 
     def _describe_search(self) -> str:
-        since = format_time_ms(self._unsearched_ms or self.listing.times[0])
-        caveat = ". Earlier exports were not searched" if self._unsearched_ms else ""
+        since = format_time_ms(self._legacy.unsearched_ms or self.listing.times[0])
+        caveat = ". Earlier exports were not searched" if self._legacy.unsearched_ms else ""
         return f"the exports and events since {since} show no matching deletion{caveat}"
 
     @cached_property
@@ -245,7 +243,7 @@ class ExportDeletionFinder:
         }
         stored = [time_ms for time_ms in self.listing.deletion_times if time_ms < newest.time_ms]
         if since_ms is None:
-            stored = sorted({*stored[-MAX_SEARCHED_EXPORTS:], *losses.keys() & {*stored}})
+            stored = sorted({*stored[-MAX_LISTED_DELETIONS:], *losses.keys() & {*stored}})
         candidates = []
         for time_ms in (time_ms for time_ms in stored if (since_ms or 0) <= time_ms <= until_ms):
             read = partial(storage.read_record, self._store, time_ms, of_accident=True)
@@ -284,26 +282,12 @@ class ExportDeletionFinder:
         )
 
     def _candidate_from_legacy_loss(self, loss: RecordedLoss) -> DeletionCandidate:
-        """Build a candidate from a legacy loss record, which refers to the preceding export."""
-        record = storage.read_record(self._store, loss.export_ms)
-        affected = set(loss.queues)
-        locations = {(state.db, state.master) for state in record.queues if state.name in affected}
-        for state in record.queues if loss.is_major else ():
-            # Older versions could not detect a flush of an empty queue or a refilled Bull queue.
-            if (state.db, state.master) in locations and not (
-                state.jobs and state.progress.last_event
-            ):
-                affected.add(state.name)
-        later = [time_ms for time_ms in self.listing.times if time_ms > loss.export_ms][:1]
-        next_export = next(storage.iter_newest_records(self._store, later), None)
-        states = [state for state in self._filter_queues(record) if state.name in affected]
-        part = ExportPart(record, states, next_export)
+        next_ms = next(
+            (time_ms for time_ms in self.listing.times if time_ms > loss.export_ms), None
+        )
+        part = self._legacy.read_loss(loss, next_ms)
         return self._build_candidate(
-            part,
-            loss,
-            kind=selection.LEGACY_DELETION_KIND,
-            base_ms=loss.export_ms,
-            noticed_ms=max(later, default=0),
+            part, loss, selection.LEGACY_DELETION_KIND, loss.export_ms, noticed_ms=next_ms or 0
         )
 
     def _build_candidate(
@@ -351,57 +335,16 @@ class ExportDeletionFinder:
     def _compare_legacy_exports(
         self, since_ms: int | None, known_times: set[int]
     ) -> list[DeletionCandidate]:
-        """Detect deletions by comparing legacy exports, which did not record them."""
         until_ms = self._newest_export.compared_since_ms or self._newest_export.time_ms
         times = [
             time_ms for time_ms in self.listing.times if (since_ms or 0) <= time_ms <= until_ms
         ]
-        candidates = list[DeletionCandidate]()
-        size = 0
-        compared_count = 0
         with Masters(self._conn) as masters:
             server = live.PairedServer(masters, self._pairing)
-            db = self._pairing.from_db
-            for after, before in pairwise(storage.iter_newest_records(self._store, times)):
-                states = {state.name: state for state in after.queues}
-                end_ms = after.time_ms + after.took_ms
-                later = ObservedServerState(
-                    time_ms=after.time_ms,
-                    end_ms=end_ms,
-                    queues=states,
-                    counters=after.counters,
-                    previous_ms=before.time_ms,
-                    only_db=db,
-                )
-                states_in_scope = self._filter_queues(before)
-                if before.time_ms in known_times or all(
-                    bulk_deletions.is_unchanged(state, later) for state in states_in_scope
-                ):
-                    continue
-                if since_ms is None and (
-                    compared_count >= MAX_SEARCHED_EXPORTS or size > MAX_SEARCHED_BYTES
-                ):
-                    self._unsearched_ms = after.time_ms
-                    break
-                size += before.size
-                compared_count += 1
-                lines = (line for line, _content in storage.read_lines(self._store, after))
-                try:
-                    findings = bulk_deletions.record_between_exports(
-                        self._store,
-                        base=before,
-                        later=later,
-                        lines=lines,
-                        server=server,
-                        into=self._temp_store,
-                    )
-                except ArchiveError as error:
-                    if error.code != "archive.damaged":
-                        raise
-                    self._unsearched_ms = self._unsearched_ms or after.time_ms
-                else:
-                    candidates += self._candidates_from_findings(findings)
-        return candidates
+            findings = self._legacy.compare_exports(
+                server, times, known_times, is_limited=since_ms is None
+            )
+            return [*chain.from_iterable(map(self._candidates_from_findings, findings))]
 
 
 def _build_choice(selected: DeletionSelection, since_ms: int | None = None) -> ExportChoice:

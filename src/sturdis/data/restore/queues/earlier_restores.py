@@ -71,7 +71,7 @@ class EarlierRestores:
 
     def find_blind_spot(self, noticed_ms: int, known: FlushBaseline) -> BlindSpot | None:
         """Return why a restore since a time may have left no trace, if the backup missed it."""
-        # Version 0.6.0 writes no receipts, and a restart or a flush erases the markers.
+        # A restore by 0.6.0 has stored no receipt, and a restart or a flush erases the markers.
         if self.has_restarted_since(noticed_ms) or known.may_lack_flush(self._counters):
             return "wiped"
         return "no_receipt" if self._is_read_only or self._has_unreadable_receipt else None

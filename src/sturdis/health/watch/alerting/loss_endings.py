@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from sturdis.data.archive.losses import exclude_auto_restored
 from sturdis.health.doctor.diagnosis import LOSS_TITLE, BackedUpLoss, Diagnosis, format_loss_subject
-from sturdis.health.watch import notices
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.auto_restores import (
     MAX_AGE_SECONDS,
@@ -14,6 +13,11 @@ from sturdis.health.watch.alerting.auto_restores import (
     RESTORED_ID,
 )
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.outcomes import (
+    LOSS_CLEARED_NOTE,
+    OUTCOME_LOSS_CLEARED,
+    OUTCOME_PARTLY_RESOLVED,
+)
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.closed_losses import RESTART_KINDS, ClosedLoss, describe_closed_losses
 from sturdis.model.report import Severity
@@ -58,16 +62,16 @@ def _build_resolution(ended: Sequence[ClosedLoss], round_: CheckRound) -> Notice
         summary=describe_closed_losses(ended),
         since=min(loss.time_ms for loss in ended) / 1000,
     )
-    notice = Notice("resolved", round_.at, finding, notices.LOSS_CLEARED_NOTE)
+    notice = Notice("resolved", round_.at, finding, LOSS_CLEARED_NOTE)
     if any(other.losses for other in round_.diagnoses.found):
         # Its own key keeps receivers from closing the alert for the other losses.
         return replace(
             notice,
             note="Other lost jobs are still missing.",
-            outcome=notices.OUTCOME_PARTLY_RESOLVED,
+            outcome=OUTCOME_PARTLY_RESOLVED,
             incident=ended[0].point,
         )
-    return replace(notice, outcome=notices.OUTCOME_LOSS_CLEARED)
+    return replace(notice, outcome=OUTCOME_LOSS_CLEARED)
 
 
 def summarize_events(history: Iterable[Notice]) -> list[Notice]:

@@ -3,21 +3,30 @@
 from sturdis.health.doctor.catalog import get_entry
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.verify.checks import CHECKS
-from sturdis.health.watch import notices
 from sturdis.health.watch.alerting import visibility
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
+from sturdis.health.watch.outcomes import (
+    EXPIRED_NOTE,
+    JOBS_DELETED_NOTE,
+    LOSS_CLEARED_NOTE,
+    NO_VERSION_NOTE,
+    NOT_COMPLETED_NOTE,
+    NOT_FETCHED_NOTE,
+    QUEUE_GONE_NOTE,
+    STILL_PAUSED_NOTE,
+)
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.ignore import UNAVAILABLE_ID_PREFIX
 from sturdis.text.units import format_list, make_printable
 
 _UNCONFIRMED_FIX_PHRASES = {
-    notices.JOBS_DELETED_NOTE: "the affected jobs are no longer stored",
-    notices.NOT_FETCHED_NOTE: "no jobs are waiting",
-    notices.NOT_COMPLETED_NOTE: "no jobs are running",
-    notices.STILL_PAUSED_NOTE: "no jobs are waiting",
-    notices.QUEUE_GONE_NOTE: "nothing is left to check",
-    notices.NO_VERSION_NOTE: "no BullMQ version is recorded",
-    notices.LOSS_CLEARED_NOTE: "the backup no longer lists any lost jobs",
+    JOBS_DELETED_NOTE: "the affected jobs are no longer stored",
+    NOT_FETCHED_NOTE: "no jobs are waiting",
+    NOT_COMPLETED_NOTE: "no jobs are running",
+    STILL_PAUSED_NOTE: "no jobs are waiting",
+    QUEUE_GONE_NOTE: "nothing is left to check",
+    NO_VERSION_NOTE: "no BullMQ version is recorded",
+    LOSS_CLEARED_NOTE: "the backup no longer lists any lost jobs",
 }
 
 _VISIBILITY_PHRASES = {
@@ -35,10 +44,10 @@ def describe_missing_evidence(finding: Diagnosis, round_: CheckRound) -> str:
     """Return a resolution note if a finding ended because what it was about has disappeared."""
     queue = round_.queues.get(finding.queue_label)
     if queue is None:
-        return notices.QUEUE_GONE_NOTE if finding.queue and round_.has_all_queues else ""
+        return QUEUE_GONE_NOTE if finding.queue and round_.has_all_queues else ""
     # A running producer recreates a deleted queue, but only records its version at startup.
     is_unversioned = finding.id == "bullmq.release" and not queue.after.release
-    return notices.NO_VERSION_NOTE if is_unversioned else ""
+    return NO_VERSION_NOTE if is_unversioned else ""
 
 
 def describe_recovery(finding: Diagnosis, doubt: str, round_: CheckRound) -> str:
@@ -47,7 +56,7 @@ def describe_recovery(finding: Diagnosis, doubt: str, round_: CheckRound) -> str
     `doubt` is the resolution note if no fix was observed. The result is empty if the finding simply
     stopped being reported.
     """
-    if doubt == notices.EXPIRED_NOTE:
+    if doubt == EXPIRED_NOTE:
         return ""
     if doubt in _UNCONFIRMED_FIX_PHRASES:
         return _UNCONFIRMED_FIX_PHRASES[doubt]

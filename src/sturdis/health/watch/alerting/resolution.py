@@ -11,12 +11,12 @@ from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb, queue_command
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity
 from sturdis.health.watch.alerting import reruns
-from sturdis.health.watch.notices import (
+from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.outcomes import (
     OUTCOME_FAILED_JOBS_REMAIN,
     OUTCOME_IN_BACKOFF,
     OUTCOME_JOBS_REMOVED,
     OUTCOME_POSSIBLE_LOSS,
-    Notice,
 )
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.queues import Queue

@@ -22,13 +22,23 @@ from sturdis.health.watch.alerting.queue_context import WHOLE_QUEUE_SUBJECT
 from sturdis.health.watch.alerting.resolution import IncidentCounts
 from sturdis.health.watch.alerting.waiting import BACKLOG_FINDING_ID
 from sturdis.health.watch.notices import (
-    OUTCOME_PARTLY_RESOLVED,
     Notice,
     NoticeKind,
     get_finding_key,
     get_symptom,
     get_urgency,
     is_problem,
+)
+from sturdis.health.watch.outcomes import (
+    EXPIRED_NOTE,
+    JOBS_DELETED_NOTE,
+    LOSS_CLEARED_NOTE,
+    NOT_COMPLETED_NOTE,
+    NOT_FETCHED_NOTE,
+    OUTCOME_PARTLY_RESOLVED,
+    OUTCOMES_BY_NOTE,
+    STILL_MISSING_NOTE,
+    STILL_PAUSED_NOTE,
 )
 from sturdis.health.watch.rounds import SAMPLING_BLIND_SPOTS, UNREACHABLE_FINDING_ID, CheckRound
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
@@ -63,13 +73,11 @@ NEWLY_AFFECTED_MESSAGE = "Newly affected: {}."
 MAX_SUBJECTS_SHOWN = 5
 
 UNCONFIRMED_FIX_NOTES = {
+    **dict.fromkeys(get_ids_with_trait(FindingTrait.NO_FETCH) - {"clients.hung"}, NOT_FETCHED_NOTE),
     **dict.fromkeys(
-        get_ids_with_trait(FindingTrait.NO_FETCH) - {"clients.hung"}, notices.NOT_FETCHED_NOTE
+        get_ids_with_trait(FindingTrait.FAILS_JOBS) | {"jobs.stalled"}, NOT_COMPLETED_NOTE
     ),
-    **dict.fromkeys(
-        get_ids_with_trait(FindingTrait.FAILS_JOBS) | {"jobs.stalled"}, notices.NOT_COMPLETED_NOTE
-    ),
-    "queue.paused": notices.STILL_PAUSED_NOTE,
+    "queue.paused": STILL_PAUSED_NOTE,
 }
 """Notes to send for findings that can disappear without being fixed."""
 
@@ -286,9 +294,7 @@ def _build_resolution_notice(
     """Build the resolution notice for a finding, including its outcome and next steps."""
     finding = tracked.notified_as or tracked.finding
     note = _get_resolution_note(tracked, round_)
-    notice = Notice(
-        "resolved", round_.at, finding, note, outcome=notices.OUTCOMES_BY_NOTE.get(note, "")
-    )
+    notice = Notice("resolved", round_.at, finding, note, outcome=OUTCOMES_BY_NOTE.get(note, ""))
     notice = replace(notice, recovery=recovery.describe_recovery(finding, note, round_))
     if tracked.toll and is_problem(finding):
         return resolution.add_incident_summary(notice, tracked.toll, round_, commands)
@@ -297,13 +303,13 @@ def _build_resolution_notice(
 
 def _get_resolution_note(tracked: TrackedFinding, round_: CheckRound) -> str:
     if tracked.is_deleted:
-        return notices.JOBS_DELETED_NOTE
+        return JOBS_DELETED_NOTE
     if tracked.has_lapsed:
-        return notices.EXPIRED_NOTE
+        return EXPIRED_NOTE
     if tracked.finding.id == "archive" and tracked.finding.now:
-        return notices.LOSS_CLEARED_NOTE
+        return LOSS_CLEARED_NOTE
     if has_trait(tracked.finding.id, FindingTrait.DELETES_KEYS):
-        return notices.STILL_MISSING_NOTE
+        return STILL_MISSING_NOTE
     if tracked.is_cured:
         return ""
     note = UNCONFIRMED_FIX_NOTES.get(tracked.finding.id, "")
@@ -494,9 +500,9 @@ def _has_recovered(tracked: TrackedFinding, queue: QueueSamples, round_: CheckRo
     finding = tracked.finding
     history = queue.history or RecentQueueHistory()
     activity = round_.activity.get(finding.queue_label, QueueActivity())
-    if UNCONFIRMED_FIX_NOTES[finding.id] == notices.STILL_PAUSED_NOTE:
+    if UNCONFIRMED_FIX_NOTES[finding.id] == STILL_PAUSED_NOTE:
         return not queue.after.is_paused
-    if UNCONFIRMED_FIX_NOTES[finding.id] == notices.NOT_COMPLETED_NOTE:
+    if UNCONFIRMED_FIX_NOTES[finding.id] == NOT_COMPLETED_NOTE:
         completion_times = [round_.at - age for age in history.completions]
         last = max([activity.total.last_completed or 0, *completion_times])
         return bool(activity.recent.completed) or last > (finding.since or 0)

@@ -14,7 +14,6 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 from sturdis.access import certificates
 from sturdis.errors import UsageError
-from sturdis.health.watch.notices import OUTCOME_RESOLVED
 from sturdis.health.watch.notify.calls import MAX_CONNECTION_SECONDS, CallFailure, CallLimiter
 from sturdis.health.watch.notify.markup import (
     escape_discord_title,
@@ -36,6 +35,7 @@ from sturdis.health.watch.notify.services import (
     restrict_pings,
     set_body_limit,
 )
+from sturdis.health.watch.outcomes import OUTCOME_RESOLVED
 from sturdis.model.address import LOOPBACK_HOSTS
 from sturdis.model.commands import DEFAULT_COMMANDS
 

@@ -16,7 +16,7 @@ from sturdis.access.local import clock
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice, fingerprint, is_problem
-from sturdis.health.watch.notify import incidents, silence
+from sturdis.health.watch.notify import incidents, legacy, silence
 from sturdis.health.watch.notify.calls import DEADLINE_SECONDS
 from sturdis.health.watch.notify.delivery import AlertDestination, Webhook
 from sturdis.health.watch.notify.message import AlertMessage
@@ -101,9 +101,15 @@ class Dispatcher:
         self._has_unsaved_progress = False
         """Lets `close` repeat a save that a signal has interrupted."""
         self.silenced_until: float | None = None
-        legacy_incidents = incidents.get_legacy_incident_keys(state.target, state.findings.values())
+        paged_ids = {
+            tracked.finding.id
+            for tracked in state.findings.values()
+            if tracked.notified_urgency in incidents.PROBLEM_URGENCY_LEVELS
+        }
         state.incidents = {
-            pager.key: state.incidents.get(pager.key, dict(legacy_incidents))
+            pager.key: state.incidents.get(
+                pager.key, legacy.build_incident_keys(state.target, paged_ids)
+            )
             for pager in destinations
             if pager.is_pager
         }

@@ -5,11 +5,12 @@ of possible incidents small, so a watcher that has lost its state can enumerate 
 stale ones.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from sturdis.health.doctor.diagnosis import SEVERITY_ORDER, Diagnosis
 from sturdis.health.watch.alerting.tracking import TrackedFinding
-from sturdis.health.watch.notices import Notice, fingerprint, get_finding_key, get_urgency
+from sturdis.health.watch.notices import Notice, get_finding_key, get_urgency
+from sturdis.health.watch.notify import legacy
 from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
 
 RISKS_INCIDENT = "risks"
@@ -19,9 +20,6 @@ SERVER_CATEGORIES = ("archive", "memory", "persistence", UNREACHABLE_FINDING_ID,
 
 PROBLEM_URGENCY_LEVELS = range(len(SEVERITY_ORDER) + 1, 2 * len(SEVERITY_ORDER) + 1)
 """The urgency levels of current problems. Configuration warnings rank lower."""
-
-_LEGACY_PREFIX = "finding"
-"""The name prefix of incidents from earlier versions, which opened one per finding ID."""
 
 
 def _format_incident_name(finding: Diagnosis, level: int) -> str:
@@ -56,7 +54,7 @@ def get_active_incidents(findings: Iterable[TrackedFinding]) -> set[str]:
             if tracked.easings and tracked.finding.queue and tracked.notified_urgency:
                 levels |= {level for level in PROBLEM_URGENCY_LEVELS if level > min(levels)}
             names |= {_format_incident_name(tracked.finding, level) for level in levels}
-            names.add(f"{_LEGACY_PREFIX} {tracked.finding.id}")
+            names.add(legacy.format_incident_name(tracked.finding.id))
     return names
 
 
@@ -70,13 +68,3 @@ def list_possible_incidents(queues: Iterable[str]) -> list[str]:
         RISKS_INCIDENT,
         *(f"{scope} {level}" for scope in scopes for level in PROBLEM_URGENCY_LEVELS),
     ]
-
-
-def get_legacy_incident_keys(target: str, findings: Iterable[TrackedFinding]) -> Mapping[str, str]:
-    """Rebuild the keys of incidents opened by an earlier version that did not store them."""
-    ids = {
-        tracked.finding.id
-        for tracked in findings
-        if tracked.notified_urgency in PROBLEM_URGENCY_LEVELS
-    }
-    return {f"{_LEGACY_PREFIX} {name}": fingerprint(f"{target} {name} 0") for name in ids}

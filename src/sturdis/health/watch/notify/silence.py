@@ -7,7 +7,8 @@ from msgspec import Struct
 
 from sturdis.errors import DataError, FormatError
 from sturdis.health.watch.alerting.tracking import TrackedFinding
-from sturdis.health.watch.notices import OUTCOME_POSSIBLE_LOSS, Notice, NoticeKind, is_problem
+from sturdis.health.watch.notices import Notice, NoticeKind, is_problem
+from sturdis.health.watch.outcomes import OUTCOME_POSSIBLE_LOSS
 from sturdis.model import formats
 
 SILENCE_FILENAME = "silence.json"
