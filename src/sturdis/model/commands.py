@@ -438,7 +438,7 @@ DEFAULT_COMMANDS = Commands()
 
 
 def build_restore_command(
-    store: str, which: Sequence[str], into: Sequence[str], to: Sequence[str]
+    store: str, which: Sequence[str], into: Sequence[str], point: Sequence[str]
 ) -> str:
     """Build the `sturdis restore` command for the selected queues.
 
@@ -447,15 +447,15 @@ def build_restore_command(
         which: The queue selection options.
         into: The target and its `archive_options`. The target is empty for a
             Kubernetes deployment.
-        to: The arguments that follow `--to`.
+        point: The options that select a loss or a restore point.
     """
     if namespace := pod_namespace():
         # This pod has no server binary and too little memory for the data. It also cannot know the
         # cluster's name in the user's kubeconfig.
-        quoted_args = shell_command("-n", namespace, *which, "--to", *to)
+        quoted_args = shell_command("-n", namespace, *which, *point)
         return (
             f'{DEFAULT_COMMAND} restore --context "$(kubectl config current-context)" {quoted_args}'
         )
     target, *options = into
     destination = ("--into", target) if target else ()
-    return DEFAULT_COMMANDS.sturdis("restore", store, *which, *destination, *options, "--to", *to)
+    return DEFAULT_COMMANDS.sturdis("restore", store, *which, *destination, *options, *point)

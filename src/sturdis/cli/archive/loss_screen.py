@@ -60,32 +60,14 @@ def format_note(loss: OpenLoss) -> str:
 def format_restore_command(
     loss: OpenLoss, advice: BackupCommandBuilder, options: Sequence[str] = ()
 ) -> str:
-    """Return the command that restores a loss. An eviction in Kubernetes takes several lines."""
+    """Return the command that restores a loss."""
     target_args = (lost_jobs.build_target_address(advice.target, loss.queues), *advice.options)
-    return "\n".join(
-        dict.fromkeys(
-            lost_jobs.loss_command(
-                advice.store, part.point, only=part.named_queues, into=target_args, more=options
-            )
-            for part in reversed(_split_loss_for_commands(loss, advice))
-        )
-    )
+    return lost_jobs.loss_command(advice.store, loss.point, target_args, options)
 
 
 def format_accept_command(loss: OpenLoss, advice: BackupCommandBuilder) -> str:
-    """Return the command that acknowledges a loss, formatted like `format_restore_command`."""
-    return "\n".join(
-        lost_jobs.accept_command(advice.store, part.point, part.named_queues, advice.target)
-        for part in _split_loss_for_commands(loss, advice)
-    )
-
-
-def _split_loss_for_commands(loss: OpenLoss, advice: BackupCommandBuilder) -> Sequence[OpenLoss]:
-    """Split a loss into the parts that each need a separate command.
-
-    Without `--loss`, a command selects only one part of an eviction.
-    """
-    return loss.parts if loss.parts and lost_jobs.runs_in_cluster(advice.target) else (loss,)
+    """Return the command that acknowledges a loss."""
+    return lost_jobs.accept_command(advice.store, loss.point, advice.target, advice.options)
 
 
 def loss_to_dict(

@@ -12,12 +12,11 @@ from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.archive.layout import RestoreTestResult
-from sturdis.data.archive.losses import format_alternatives, restore_command
+from sturdis.data.archive.losses import format_advice
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.stream.backup import as_loss
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
 from sturdis.model.closed_losses import ClosedLoss, FlushCoverage
-from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import POD, Manifest, Ref
 from sturdis.model.render import archive, task_pod
@@ -97,7 +96,5 @@ def _adapt_loss_for_cluster(loss: OpenLoss, advice: BackupCommandBuilder) -> Ope
 
     This machine may not have access to the backup location.
     """
-    target_args = (advice.target, *advice.options)
-    restore = restore_command(advice.store, loss.named_queues, target_args, (loss.point, "--only"))
-    accept = DEFAULT_COMMANDS.sturdis("archive", "accept", *advice.options, "--to", loss.point)
-    return msgspec.structs.replace(loss, advice=format_alternatives(restore, accept))
+    text = format_advice(advice.store, loss.point, advice.target, advice.options)
+    return msgspec.structs.replace(loss, advice=text)

@@ -28,7 +28,6 @@ from sturdis.model.closed_losses import ClosedLoss
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
-from sturdis.text.invocation import pod_namespace
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -491,45 +490,27 @@ def short_id(point: str) -> str:
     return digest(point)[:8]
 
 
-def format_advice(
-    store: str, point: str, target: str, only: Sequence[Queue] = (), options: Sequence[str] = ()
-) -> str:
+def format_advice(store: str, point: str, target: str, options: Sequence[str] = ()) -> str:
     """Return the commands that restore a loss, or acknowledge it.
 
-    `options` are the connection options for `target`. `only` lists the affected queues if the loss
-    does not cover all of them.
+    `options` are the connection options for `target`.
     """
-    restore = loss_command(store, point, only, (target, *options))
-    return format_alternatives(restore, accept_command(store, point, only, target))
+    restore = loss_command(store, point, (target, *options))
+    return format_alternatives(restore, accept_command(store, point, target, options))
 
 
-def accept_command(store: str, point: str, only: Sequence[Queue], target: str) -> str:
-    """Return the command that acknowledges one loss."""
-    if runs_in_cluster(target):
-        return DEFAULT_COMMANDS.sturdis(
-            "archive", "accept", store, "--to", point, *_queue_options(only)
-        )
-    return DEFAULT_COMMANDS.sturdis("archive", "accept", store, "--loss", short_id(point))
+def accept_command(store: str, point: str, target: str, options: Sequence[str] = ()) -> str:
+    """Return the command that acknowledges one loss.
+
+    Without a `target`, `options` select a Kubernetes deployment, and with it the backup location.
+    """
+    location = (store,) if target else options
+    return DEFAULT_COMMANDS.sturdis("archive", "accept", *location, "--loss", short_id(point))
 
 
-def loss_command(
-    store: str, point: str, only: Sequence[Queue], into: Sequence[str], more: Sequence[str] = ()
-) -> str:
+def loss_command(store: str, point: str, into: Sequence[str], more: Sequence[str] = ()) -> str:
     """Return the command that restores one loss. `into` is the target with its options."""
-    if runs_in_cluster(into[0]):
-        return restore_command(store, only, into, (point, "--only", *more))
-    return DEFAULT_COMMANDS.sturdis(
-        "restore", store, "--into", *into, "--loss", short_id(point), *more
-    )
-
-
-def runs_in_cluster(target: str) -> bool:
-    """Return whether a command for `target` runs in Kubernetes.
-
-    Such a command must work with both the user's version and the image's version, and either may
-    lack `--loss`.
-    """
-    return not target or bool(pod_namespace())
+    return commands.build_restore_command(store, (), into, ("--loss", short_id(point), *more))
 
 
 def restore_command(
@@ -537,7 +518,7 @@ def restore_command(
 ) -> str:
     """Build a restore command. `into` and `to` are the arguments for `--into` and `--to`."""
     queue_args = _queue_options(queues) or ["--all-queues"]
-    return commands.build_restore_command(store, queue_args, into, to)
+    return commands.build_restore_command(store, queue_args, into, ("--to", *to))
 
 
 def _queue_options(queues: Sequence[Queue]) -> list[str]:

@@ -71,17 +71,14 @@ def _suggest_restore(loss: OpenLoss, advice: BackupCommandBuilder) -> Step:
     into = (build_target_address(advice.target, loss.queues), *advice.options)
     return make_step(
         "restore the jobs. This command shows a plan, and asks first",
-        loss_command(advice.store, loss.point, loss.named_queues, into),
+        loss_command(advice.store, loss.point, into),
     )
 
 
 def _suggest_acknowledging(loss: OpenLoss, advice: BackupCommandBuilder) -> Steps:
     if not loss.is_recorded:
         return ()
-    if advice.target:
-        command = accept_command(advice.store, loss.point, loss.named_queues, advice.target)
-    else:  # this machine may not have access to a deployment's backup location
-        command = DEFAULT_COMMANDS.sturdis("archive", "accept", *advice.options, "--to", loss.point)
+    command = accept_command(advice.store, loss.point, advice.target, advice.options)
     purpose = "only if the loss is intended, acknowledge it. The backup can then delete these jobs"
     return (make_step(purpose, command),)
 

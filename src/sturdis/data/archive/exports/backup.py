@@ -116,9 +116,7 @@ class ExportsBackup:
             loss = self._convert_loss(held, advice)
             if is_stalled and status.newest and held.export_ms >= status.newest.time_ms:
                 into = (lost_jobs.build_target_address(advice.target, loss.queues), *advice.options)
-                command = lost_jobs.loss_command(
-                    str(self.store), loss.point, loss.named_queues, into
-                )
+                command = lost_jobs.loss_command(str(self.store), loss.point, into)
                 loss = replace(loss, advice=command, is_recorded=False)
             yield loss
 

@@ -402,15 +402,8 @@ def format_loss_advice(
     loss: RecordedLoss, store: Store, target: str, options: Sequence[str] = ()
 ) -> str:
     """Return the commands to restore a loss into `target` or acknowledge it."""
-    queue_filter = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
     target = lost_jobs.build_target_address(target, loss.queues)
-    return lost_jobs.format_advice(
-        store=str(store),
-        point=format_time_ms(loss.export_ms),
-        target=target,
-        only=queue_filter,
-        options=options,
-    )
+    return lost_jobs.format_advice(str(store), format_time_ms(loss.export_ms), target, options)
 
 
 def accept(

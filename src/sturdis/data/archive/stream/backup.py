@@ -207,9 +207,7 @@ class StreamBackup:
             is_of_all_queues=affects_all_queues,
             description=f"the server has lost {units.pluralize(jobs, 'job')} in {names} since the "
             f"backup's last write at {format_time_ms(chain.end_ms)}. Some of them may have run",
-            advice=lost_jobs.loss_command(
-                advice.store, point, () if affects_all_queues else queues, into
-            ),
+            advice=lost_jobs.loss_command(advice.store, point, into),
             is_recorded=False,
         )
 

@@ -349,8 +349,7 @@ class AutoRestorer:
         advice = BackupCommandBuilder.from_server(self._address, self._observer.server)
         target_args = (build_target_address(advice.target, record.queues), *advice.options)
         commands = dict.fromkeys(
-            f"\n  {loss_command(advice.store, loss.point, loss.named_queues, target_args)}"
-            for loss in losses
+            f"\n  {loss_command(advice.store, loss.point, target_args)}" for loss in losses
         )
         jobs = units.pluralize(record.may_have_run, "job")
         fix = f"if running such a job twice is safe, restore it:{''.join(commands)}"

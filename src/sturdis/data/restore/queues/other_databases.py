@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import Backup, OpenLoss
+from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.losses import loss_command
 from sturdis.data.restore.queues.outcomes import MAX_ITEMS_SHOWN, QueueRestoreRequest
 from sturdis.errors import SturdisError
@@ -64,16 +64,6 @@ def find_skipped_losses(
             and queue not in restored
         ]
         if queues:
-            parts.append(
-                OtherDatabaseLoss(
-                    queues, _format_restore_command(loss, queues if bases else (), advice)
-                )
-            )
+            command = loss_command(advice.store, loss.point, (advice.target, *advice.options))
+            parts.append(OtherDatabaseLoss(queues, command))
     return parts
-
-
-def _format_restore_command(
-    loss: OpenLoss, queues: Sequence[Queue], advice: BackupCommandBuilder
-) -> str:
-    target_args = (advice.target, *advice.options)
-    return loss_command(advice.store, loss.point, queues or loss.named_queues, target_args)

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from sturdis.data.archive import layout, losses, segments
 from sturdis.data.archive.layout import Chain
-from sturdis.data.archive.losses import SINGLE_QUEUE_CAUSES, LossCause, StreamLoss
+from sturdis.data.archive.losses import LossCause, StreamLoss
 from sturdis.data.archive.notices import DataLossDetected
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores import store as stores
@@ -101,18 +101,11 @@ class DetectedLoss(Struct, frozen=True):
 
     def format_advice(self, store: str, target: str = "TARGET", options: Sequence[str] = ()) -> str:
         """Format the commands that restore the missing data or acknowledge the loss."""
-        accept = losses.accept_command(store, self.position, (), target)
+        accept = losses.accept_command(store, self.position, target, options)
         if self.held_chain and not self.unknown:
-            is_narrow = self.is_partly_accepted or self.cause in SINGLE_QUEUE_CAUSES
             lost = [missing.name for missing in self.queues]
             target = losses.build_target_address(target, lost)
-            return losses.format_advice(
-                store,
-                point=self.position,
-                target=target,
-                only=lost if is_narrow else [],
-                options=options,
-            )
+            return losses.format_advice(store, self.position, target, options)
         if self.held_chain:
             return f"the backup keeps --to {self.position} until you acknowledge the loss: {accept}"
         restore = DEFAULT_COMMANDS.sturdis("restore", store, "--to", self.position, "--dry-run")
