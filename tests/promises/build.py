@@ -57,9 +57,6 @@ class Build:
         text = json.dumps(value, indent=1, ensure_ascii=False)
         (self.folder / f"expected/{name}.json").write_text(f"{text}\n")
 
-    def has(self, *verb):
-        return self.attempt(*verb, "--help").returncode == 0
-
     @contextlib.contextmanager
     def started(self, *args):
         """Run a command while the block runs."""

@@ -8,30 +8,17 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from tests.promises import (
-    command_line,
-    frozen,
-    names,
-    python_api,
-    releases,
-    samples,
-    stored_formats,
-    tour,
-)
+from tests.promises import documented, frozen, releases, samples, stored_formats
 from tests.promises.build import Build
 
 
-def record_surface(release, docs):
+def record_docs(release, docs):
+    """Record what the manual shows. Only the latest release has such a record."""
     with tempfile.TemporaryDirectory() as folder:
-        build = Build(folder)
-        lists = {
-            "commands": ("Verbs, options, and command lines that parse.", command_line.entries()),
-            "names": ("Names that users depend on.", names.entries(build, docs)),
-            "json": ("Fields of each verb's --json, with their types.", tour.entries(build)),
-            "python": ("What library.md offers; `=` marks a default.", python_api.entries(docs)),
-        }
-        for name, (about, entries) in lists.items():
-            releases.write(release, name, about, entries)
+        text = documented.format_record(docs, Build(folder))
+    for earlier in releases.FOLDER.glob("*/documented.toml"):
+        earlier.unlink()
+    (releases.FOLDER / release / "documented.toml").write_text(text)
 
 
 def record_shapes(release):
@@ -56,6 +43,6 @@ if __name__ == "__main__":
     if arguments.release in releases.RELEASES:
         parser.error(f"{arguments.release} is recorded already, and a record never changes")
     (releases.FOLDER / arguments.release).mkdir()
-    record_surface(arguments.release, arguments.docs)
+    record_docs(arguments.release, arguments.docs)
     record_shapes(arguments.release)
     record_samples(arguments.release)

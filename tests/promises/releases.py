@@ -1,4 +1,4 @@
-"""The record of each release: its public surface, and samples of what it stored."""
+"""The record of each release: samples of what it stored, and what the latest one documents."""
 
 from pathlib import Path
 
@@ -31,5 +31,5 @@ def format_failure(promise, release, problems):
     return f"{promise.format(release)} (docs/upgrading.md#two-promises):{listed}"
 
 
-INTERFACES = "Promise 1 is broken: programs written against {} must keep working"
+INTERFACES = "Promise 1 is broken: programs that follow the docs of {} must keep working"
 STORED_DATA = "Promise 2 is broken: what {} stored must open whole"

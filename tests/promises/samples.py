@@ -57,41 +57,30 @@ def write(build):
     _folder_and_copy(build)
     _repair(build)
     _drill(build)
-    if build.has("queues"):
-        _export(build)
-    if build.has("archive"):
-        _archive(build)
-    if build.has("migrate"):
-        _marker(build)
-    if "\ntopology:" in build.run("spec", "show").stdout:
-        _sentinel(build)
-    if build.has("queues", "export"):
-        _whole_export(build)
-        _changes(build)
-        _periodic_exports(build)
-        _kept_copy(build)
-        _compose(build)
-    if build.has("watch"):
-        backup_samples.write(build)
-        watch_sample.write(build)
-        _new_ids(build)
-    if "--silence" in build.attempt("watch", "--help").stdout:
-        journal_samples.write(build)
-        watch_sample.write_silenced(build)
-        _plain_tree(build)
-    if "--thrifty" in build.attempt("archive", "run", "--help").stdout:
-        activity_samples.write(build)
-    if "--auto-restore" in build.attempt("archive", "run", "--help").stdout:
-        restore_samples.write(build)
-        alert_samples.write(build)
-        state_samples.write(build)
-    if build.has("protect"):
-        restart_samples.write(build)
-        protect_samples.write(build)
-        _customized_deployment(build, "customized", CUSTOMIZED)
-    if "includeNamespace" in build.run("spec", "show").stdout:
-        _customized_deployment(build, "gitops", GITOPS)
-        loss_samples.write(build)
+    _export(build)
+    _archive(build)
+    _marker(build)
+    _sentinel(build)
+    _whole_export(build)
+    _changes(build)
+    _periodic_exports(build)
+    _kept_copy(build)
+    _compose(build)
+    backup_samples.write(build)
+    watch_sample.write(build)
+    _new_ids(build)
+    journal_samples.write(build)
+    watch_sample.write_silenced(build)
+    _plain_tree(build)
+    activity_samples.write(build)
+    restore_samples.write(build)
+    alert_samples.write(build)
+    state_samples.write(build)
+    restart_samples.write(build)
+    protect_samples.write(build)
+    _customized_deployment(build, "customized", CUSTOMIZED)
+    _customized_deployment(build, "gitops", GITOPS)
+    loss_samples.write(build)
     (build.folder / "up.log").unlink()
     for programs in (".cache", "state/sturdis/servers"):  # of this machine, or links to them
         shutil.rmtree(build.folder / programs, ignore_errors=True)
@@ -103,8 +92,7 @@ def _spec_and_tree(build):
     (build.folder / "shown.yaml").write_text(output)
     build.expect("spec", build.json("spec", "show", "--spec", "spec.yaml"))
     build.run("render", "--spec", "spec.yaml", "-o", "tree")
-    if "--helm" in build.run("render", "--help").stdout:
-        build.run("render", "--spec", "spec.yaml", "-o", "chart", "--helm")
+    build.run("render", "--spec", "spec.yaml", "-o", "chart", "--helm")
 
 
 def _plain_tree(build):
@@ -126,10 +114,9 @@ def _customized_deployment(build, name, text):
 def _folder_and_copy(build):
     with build.up("--data", "single", *EMBEDDED) as variables:
         jobs.add(variables["REDIS_URL"])
-        if build.has("queues"):
-            build.run(
-                "queues", "pause", jobs.QUEUE, "--reason", "mail is down", "--bullmq-version", "6"
-            )
+        build.run(
+            "queues", "pause", jobs.QUEUE, "--reason", "mail is down", "--bullmq-version", "6"
+        )
     shutil.copytree(build.folder / "single", build.folder / "repaired")
     with build.up("--data", "single", *EMBEDDED) as variables:
         build.run("copy", "copy")

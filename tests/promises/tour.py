@@ -1,8 +1,8 @@
-"""Calls each verb with --json on a real server; the fields are the lines of `json.txt`.
+"""Run each command with --json on a real server, and list the fields of its output.
 
-    verify .findings[].check string
+    verify .checks[].id string
 
-A build that lacks a verb or an option answers with an error, and has no fields for that call.
+A call that ends with an error has no fields.
 """
 
 import json
@@ -64,6 +64,7 @@ ON_AN_ARCHIVE = (
     "protect {url} --backup {store} --check --server embedded",
     "archive prune --days 1 --yes",
     "restore --into restored --server embedded",
+    "restore {store} --into {url} --dry-run --server embedded",
 )
 
 ON_A_DAMAGED_FOLDER = (
@@ -81,21 +82,19 @@ def entries(build):
     yield from fields("error", build.json("spec", "show", "--spec", "missing.yaml", statuses=(2,)))
     yield from _calls(build, WITHOUT_SERVER)
     store = (build.folder / "archive").as_uri()
-    archive = ("--archive", store) if build.has("archive") else ()
-    with build.up("--data", "data", *EMBEDDED, *archive) as variables:
+    with build.up("--data", "data", *EMBEDDED, "--archive", store) as variables:
         url = variables["REDIS_URL"]
-        if archive:
-            jobs.wait_for_archive(url)
+        jobs.wait_for_archive(url)
         jobs.add(url)
         shutil.copytree(build.folder / "data/appendonlydir", build.folder / "damaged/appendonlydir")
         yield from _routes(build)
         yield from _calls(build, ON_A_SERVER)
-        if archive:
-            jobs.wait_for_archive(url)
+        jobs.wait_for_archive(url)
         yield from _calls(build, (line.format(url=url, store=store) for line in ON_AN_ARCHIVE))
         with redis.Redis.from_url(url) as client:
             client.config_set("maxmemory-policy", "allkeys-lru")  # a finding for doctor
-        yield from _calls(build, ("doctor", "copy copy", "down"))
+        watch = "watch --once --state watch"  # the second run confirms the finding
+        yield from _calls(build, ("doctor", watch, watch, "copy copy", "down"))
     samples.damage(build.folder / "damaged")
     yield from _calls(build, ON_A_DAMAGED_FOLDER)
 
