@@ -212,7 +212,8 @@ NOT_STORED = {
         model.spec.inline_yaml deploy.apply.comparison.selectors text.redaction""",
     "requests to Kubernetes, Redis or a child process": """
         access.kubernetes.api access.kubernetes.credentials access.kubernetes.session
-        access.bullmq.restore.destination cli.protect.backup cli.protect.backup_child
+        access.bullmq.restore.destination protect.backup model.pod_caller
+        cli.protect.backup_child
         data.restore.maintenance drill.load.process health.verify.write_tests queues.board""",
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract
