@@ -8,6 +8,7 @@ from sturdis.access.bullmq.reader import RawJob
 from sturdis.access.bullmq.restore_file import read_summary
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
+from sturdis.errors import UsageError
 from sturdis.model.address import Address
 from sturdis.queues.undo_file import UndoFile
 from tests.support.queue_exports import (
@@ -127,6 +128,15 @@ def test_removed_jobs_return_to_their_database(conn, tmp_path):
     assert conn.call("DBSIZE") == 0
     conn.call("SELECT", 2)
     assert get_waiting_ids(conn) == [1]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
+def test_rejects_every_line_of_a_file_in_utf_16(tmp_path, encoding):
+    file = save(tmp_path / "jobs", [1, 2, 3])
+    file.write_text(file.read_text(), encoding)
+    with pytest.raises(UsageError, match="jobs contains no saved jobs") as exc_info:
+        read_summary(file)
+    assert "not saved as UTF-8" in exc_info.value.why
 
 
 def test_reports_bad_lines_before_writing(conn, tmp_path):

@@ -8,7 +8,8 @@ from sturdis.drill import scenario
 from sturdis.drill.scenario import Scenario
 from sturdis.errors import DrillError
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.model.spec import document, yaml_lines
+from sturdis.model.spec import yaml_lines
+from sturdis.text import decoding
 
 SCENARIOS_DIR = Path(__file__).with_name("scenarios")
 """Directory of built-in drills, with one YAML file named after each drill."""
@@ -64,11 +65,11 @@ def read_yaml(path: Path, kind: str, *, do: str) -> str:
     try:
         with path.open("rb") as file:
             # Up to 4 bytes per char.
-            return document.decode(file.read(4 * (yaml_lines.MAX_BYTES + 1)))
+            return decoding.decode(file.read(4 * (yaml_lines.MAX_BYTES + 1)))
     except (OSError, ValueError) as error:
         raise DrillError(
             "drill.unreadable",
             f"cannot read the {kind} {path}",
             why=getattr(error, "strerror", None) or str(error),
-            do=do,
+            do=decoding.ENCODING_ADVICE if isinstance(error, decoding.EncodingError) else do,
         ) from error

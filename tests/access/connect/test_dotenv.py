@@ -8,7 +8,7 @@ import pytest
 
 from sturdis.access.connect.server import locate
 from sturdis.access.local import dotenv
-from sturdis.errors import TargetError, UsageError
+from sturdis.errors import AccessError, TargetError, UsageError
 from tests.support import SUPPORT
 from tests.support.backup_sites import ExportsEnv
 from tests.support.cli_commands import COMMANDS
@@ -20,7 +20,7 @@ URL = "redis://cache:6380"
 
 
 @pytest.mark.pure
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -37,6 +37,27 @@ URL = "redis://cache:6380"
 def test_parses_common_dotenv_syntax(tmp_path, text, expected, encoding):
     (tmp_path / ".env").write_bytes(text.encode(encoding))
     assert dotenv.expand("REDIS_URL", dotenv.read(tmp_path / ".env")) == expected
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_rejects_other_encodings_instead_of_using_another_server(tmp_path, encoding):
+    (tmp_path / ".env").write_text("REDIS_URL=redis://127.0.0.1:1")
+    (tmp_path / ".env.local").write_text("REDIS_URL=redis://:hunter22@127.0.0.1:2", encoding)
+    result = sturdis("queues", cwd=tmp_path)
+    assert f"cannot read {tmp_path / '.env.local'}" in result.stderr
+    assert "NUL bytes" in result.stderr
+    assert "UTF-8" in result.stderr
+    assert "hunter22" not in result.stdout + result.stderr
+    with pytest.raises(AccessError, match=r"cannot read .*\.env\.local"):
+        dotenv.read_all(tmp_path)
+
+
+@pytest.mark.pure
+def test_ignores_invalid_bytes_in_a_comment_and_binary_neighbors(tmp_path):
+    (tmp_path / ".env").write_text(f"# caf\u00e9\nREDIS_URL={URL}", "latin-1")
+    (tmp_path / ".env.swp").write_bytes(b"b0VIM\0")
+    assert dotenv.read_all(tmp_path) == {"REDIS_URL": URL}
 
 
 @pytest.mark.pure

@@ -71,7 +71,7 @@ def test_up_runs_an_environment(spec):
     ("content", "expected"),
     [
         (b"name: a\nmemory: \xff\n", "line 2: invalid UTF-8: invalid start byte at byte 16"),
-        ("name: a".encode("utf-16")[:-1], "line 1: invalid UTF-16: truncated data at byte 14"),
+        ("name: a".encode("utf-16"), "it contains NUL bytes, as UTF-16 and binary files do."),
         (b"# x\n" * (10 << 18), "it is larger than 64 KiB."),
     ],
 )

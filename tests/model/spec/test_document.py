@@ -67,9 +67,16 @@ def test_rejects_invalid_version_with_line_number(version, read):
     assert exc_info.value.why.startswith("line 2: format: ")
 
 
-@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-8"])
-def test_detects_encoding_from_byte_order_mark(encoding, read):
-    assert read("\ufeff", encoding) == read()
+def test_ignores_byte_order_mark(read):
+    assert read("\ufeff") == read()
+
+
+@pytest.mark.parametrize("head", ["", "\ufeff"])
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_rejects_utf_16(head, encoding, read):
+    with pytest.raises((SpecError, DrillError), match=r"cannot read .*x\.yaml") as exc_info:
+        read(head, encoding)
+    assert exc_info.value.do == "save the file as UTF-8"
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.keys import RESERVED_SUFFIXES, STATES, KeyRole
 from sturdis.model.bullmq.queues import FINISHED_STATES
 from sturdis.model.bullmq.text import parse_number, to_bytes
+from sturdis.text import decoding
 
 FULL_EXPORT_FORMAT = 2
 """Format version for lines that a version 1 reader would restore incorrectly.
@@ -310,13 +311,15 @@ def _decode(content: bytes, kind: type[_L]) -> _L:
         except msgspec.ValidationError:
             raise
         except msgspec.DecodeError:  # perhaps lone surrogates, or a byte order mark
-            value = json.loads(content)
+            value = json.loads(decoding.decode(content))
             to_bytes(json.dumps(value, ensure_ascii=False))
             return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
         raise BadLineError(f"not a valid export record: {error}") from error
     except RecursionError as error:
         raise BadLineError("the JSON is nested too deeply") from error
+    except decoding.EncodingError as error:
+        raise BadLineError("it is corrupt, or was not saved as UTF-8") from error
     except UnicodeError as error:
         raise BadLineError("invalid UTF-8") from error
     except ValueError as error:

@@ -5,7 +5,6 @@ reads them with Node's dotenv, so the rules are Node's. Python's dotenv differs 
 `NAME: value`, and on a `#` in a value without quotes.
 """
 
-import codecs
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 from sturdis.errors import AccessError, UsageError
 from sturdis.model import target
 from sturdis.model.address import APP_PASSWORD_ENV_VAR, URL_ENV_VAR
+from sturdis.text import decoding
 
 ENV_FILENAMES = (".env", ".env.local")
 """Env file names in load order. Later files override earlier ones in the same directory."""
@@ -101,12 +101,21 @@ def read_server_variables(path: Path) -> Mapping[str, str]:
 
 
 def read_all(folder: Path) -> dict[str, str]:
-    """Return the variables of all readable `.env*` files in `folder`, and of the project's file."""
+    """Return the variables of all readable `.env*` files in `folder`, and of the project's file.
+
+    Raises:
+        AccessError: `access.unreadable` if `.env` or `.env.local` has unreadable content. The
+            application may still find a server's address in it.
+    """
     variables: dict[str, str] = {}
     with suppress(OSError):
         for path in filter(None, (find(folder.absolute()), *sorted(folder.glob(".env*")))):
-            with suppress(AccessError):
+            try:
                 variables |= read(path) if path.is_file() else {}
+            except AccessError:
+                # Other names include editors' swap files and encrypted copies.
+                if path.name in ENV_FILENAMES and os.access(path, os.R_OK):
+                    raise
     return variables
 
 
@@ -117,17 +126,16 @@ def read(path: Path) -> dict[str, str]:
         AccessError: `access.unreadable`.
     """
     try:
-        content = path.read_bytes()
-    except OSError as error:
+        # Like Node, accept invalid bytes, which are usually in a comment.
+        text = decoding.decode(path.read_bytes(), "replace")
+    except (OSError, decoding.EncodingError) as error:
+        advice = "pass the server's address, such as redis://localhost:6379"
         raise AccessError(
             "access.unreadable",
             f"cannot read {path}",
-            why=error.strerror or "the file cannot be opened",
-            do="pass the server's address, such as redis://localhost:6379",
+            why=getattr(error, "strerror", None) or str(error),
+            do=advice if isinstance(error, OSError) else decoding.ENCODING_ADVICE,
         ) from error
-    # PowerShell's `>` writes UTF-16.
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
     variables = {}
     for match in _ASSIGNMENT_PATTERN.finditer(re.sub(r"\r\n?", "\n", text)):
         variables[match["name"]] = match["quoted"] if match["quote"] else match["bare"].strip()

@@ -1,11 +1,9 @@
 """Reads passwords from files."""
 
-import codecs
 import os
 import re
 import stat
 import sys
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
@@ -14,17 +12,13 @@ from typing import BinaryIO
 from sturdis.access import system
 from sturdis.errors import AccessError
 from sturdis.model.address import RotatingPassword
+from sturdis.text import decoding
 
 STDIN_PATH = "-"
 """Path for standard input. On a terminal, the password is prompted for without echo."""
 
 MAX_BYTES = 64 << 10
 """Maximum password file size in bytes. Guards against endless inputs like /dev/zero."""
-
-_WIDE_ENCODINGS = {  # UTF-32 first, as its little-endian BOM starts with the UTF-16 BOM
-    "UTF-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
-    "UTF-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
-}
 
 
 @dataclass(frozen=True)
@@ -54,6 +48,8 @@ def read_password(path: str) -> PasswordFile:
 
             return PasswordFile(getpass.getpass("Password: "), readable_by_all=False)
         return _parse(path, sys.stdin.buffer)
+    except decoding.EncodingError as error:
+        raise _unreadable_password_error(path, f"{error}; {decoding.ENCODING_ADVICE}") from error
     except (OSError, EOFError) as error:
         raise _unreadable_password_error(
             path, getattr(error, "strerror", None) or "no password was entered"
@@ -101,19 +97,10 @@ def _parse(path: str, file: BinaryIO) -> PasswordFile:
     content = file.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
         raise _unreadable_password_error(path, f"it is longer than {MAX_BYTES >> 10} KiB")
-    password = _strip_trailing_blank_lines(_decode(content))
+    password = _strip_trailing_blank_lines(decoding.decode(content, "surrogateescape"))
     if not password:
         raise _unreadable_password_error(path, "it is empty")
     return PasswordFile(password, readable_by_all=_is_world_readable(file))
-
-
-def _decode(content: bytes) -> str:
-    """Decode file contents, including the UTF-16 written by PowerShell's `echo … > FILE`."""
-    for encoding, marks in _WIDE_ENCODINGS.items():
-        if content.startswith(marks) and content not in marks:
-            with suppress(UnicodeDecodeError):  # a binary password may start with a BOM by chance
-                return content.decode(encoding)
-    return content.removeprefix(codecs.BOM_UTF8).decode(errors="surrogateescape")
 
 
 def _strip_trailing_blank_lines(text: str) -> str:

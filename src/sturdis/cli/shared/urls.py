@@ -4,6 +4,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from sturdis.text import decoding
 from sturdis.text.env_values import naming_errors, parse_urls, read_variable
 
 
@@ -54,7 +55,13 @@ def _parse_lines(text: str) -> list[str]:
 
 def _read_file(path: str) -> str:
     try:
-        return Path(path).read_text("utf-8-sig")
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or "it is not a text file"
-        raise ValueError(f"cannot read the file after @: {reason}") from error
+        file = Path(path).open("rb")  # noqa: SIM115
+    except OSError as error:  # the path is not shown, because it may be a URL with a token
+        raise ValueError(f"cannot read the file after @: {error.strerror}") from error
+    try:
+        with file:
+            return decoding.decode(file.read())
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from error
+    except decoding.EncodingError as error:
+        raise ValueError(f"cannot read {path}: {error}; {decoding.ENCODING_ADVICE}") from error

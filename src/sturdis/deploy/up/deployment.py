@@ -299,7 +299,7 @@ def prepare(request: UpRequest) -> Iterator[LocalDeployment]:
             request, folder, offer, port=probe_address.port, metrics_port=metrics.port
         )
         stack.callback(signals.ignore)
-        environ = build_command_env(server_info, request.password)
+        environ = build_command_env(server_info, request.password) if request.command else {}
         host = ServerRunner(
             server=offer.server,
             folder=folder,

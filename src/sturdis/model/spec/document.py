@@ -1,6 +1,5 @@
-"""Encoding and `format` key handling shared by all user-written YAML files."""
+"""Handling of the `format` key, shared by all user-written YAML files."""
 
-import codecs
 import re
 
 import yaml
@@ -12,27 +11,10 @@ from sturdis.model.spec.yaml_lines import ParsedYaml, YamlProblem
 FORMAT_KEY = "format"
 """The optional top-level key with the file's format version."""
 
-_UTF_16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-
 _VERSION_PATTERN = "[1-9][0-9]{0,8}"
 _VERSION_LINE_PATTERN = re.compile(
     rf"^\ufeff?{FORMAT_KEY}: +({_VERSION_PATTERN})\s*(?:#.*)?$", re.MULTILINE
 )
-
-
-def decode(content: bytes) -> str:
-    """Decode a YAML file as UTF-8, or as UTF-16 if it has a UTF-16 byte order mark.
-
-    Raises:
-        ValueError: Decoding failed. The message includes the line number.
-    """
-    encoding = "UTF-16" if content.startswith(_UTF_16_BOMS) else "UTF-8"
-    try:
-        return content.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        why = f"line {line}: invalid {encoding}: {error.reason} at byte {error.start}"
-        raise ValueError(why) from error
 
 
 def read(text: str, kind: str, *, source: str) -> tuple[ParsedYaml, list[YamlProblem]]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from sturdis.errors import FormatError, SpecError
 from sturdis.model.spec import Spec
+from sturdis.text import decoding
 from sturdis.text.env_values import parse_text, read_variable
 from sturdis.text.logs import Logger
 from sturdis.text.units import parse_duration
@@ -146,7 +147,6 @@ def _find_in_cwd() -> Path | None:
 
 
 def _read_text(path: Path) -> str:
-    from sturdis.model.spec import document
     from sturdis.model.spec import file as specfile
 
     try:
@@ -157,9 +157,9 @@ def _read_text(path: Path) -> str:
     if len(content) > specfile.MAX_BYTES:
         raise _unreadable_file_error(path, f"it is larger than {specfile.MAX_BYTES >> 10} KiB")
     try:
-        return document.decode(content)
-    except ValueError as error:
-        raise _unreadable_file_error(path, str(error)) from error
+        return decoding.decode(content)
+    except decoding.EncodingError as error:
+        raise _unreadable_file_error(path, str(error), decoding.ENCODING_ADVICE) from error
 
 
 def _describe_origin(path: Path) -> str:
@@ -175,10 +175,10 @@ def _get_path_from_env() -> Path | None:
     return Path(path) if path else None
 
 
-def _unreadable_file_error(path: Path, why: str) -> SpecError:
+def _unreadable_file_error(path: Path, why: str, do: str = "") -> SpecError:
     return SpecError(
         "spec.unreadable",
         f"cannot read the config file {path}",
         why=why,
-        do="pass another file with --spec FILE, or use the defaults with --spec /dev/null",
+        do=do or "pass another file with --spec FILE, or use the defaults with --spec /dev/null",
     )

@@ -51,11 +51,11 @@ LogEntries = list[tuple[int, str]]
 
 
 def normalize(name: str, content: Iterable[bytes]) -> tuple[LogFile, Iterable[bytes]]:
-    """Return a log's metadata and its content as UTF-8.
+    """Return a log's metadata and its content as plain lines.
 
     Plain-text logs in chronological order are streamed without conversion.
     """
-    chunks = text.convert_to_utf8(iter(content))
+    chunks = text.clean_chunks(iter(content))
     head = next(chunks, b"")
     sample = head.decode(errors="replace").split("\n", ORDER_SAMPLE_LINES)[:ORDER_SAMPLE_LINES]
     is_json = _JSON_DOCUMENT.match(_PASTED_MARKUP_PATTERN.sub(b"", head)) and not _JSON_LINES.match(

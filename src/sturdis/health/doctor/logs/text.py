@@ -96,22 +96,15 @@ def iter_blocks(chunks: Iterable[bytes]) -> Iterator[LogBlock]:
         )
 
 
-def convert_to_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Convert a log to UTF-8 with LF line endings. PowerShell's `>` and `>>` write UTF-16."""
-    first = next(chunks, b"").removeprefix(codecs.BOM_UTF8)
-    chunks = chain([first], chunks)
-    # Text that was appended to a UTF-16 file in another encoding must not be decoded with it.
-    if first.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        if re.search(rb"[ -~]{40}", first):
-            next(chunks)
-            chunks = chain([first[2:]], chunks)
-        else:
-            chunks = (part.encode() for part in codecs.iterdecode(chunks, "utf-16", "replace"))
-    for chunk in chunks:
-        # Stripping NULs turns BOM-less UTF-16 into ASCII. logrotate's copytruncate also leaves
-        # NULs.
-        stripped = chunk.replace(b"\0", b"")
-        yield stripped if b"\n" in first or b"\n" in chunk else stripped.replace(b"\r", b"\n")
+def clean_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Remove NULs and a byte order mark, and convert CR line endings to LF.
+
+    logrotate's copytruncate leaves NULs. Removing them also turns ASCII text in UTF-16 into ASCII.
+    """
+    stripped = (chunk.translate(None, b"\0") for chunk in chunks)
+    first = next(stripped, b"").removeprefix(codecs.BOM_UTF8).lstrip(codecs.BOM_UTF16)
+    for chunk in chain([first], stripped):
+        yield chunk if b"\n" in first or b"\n" in chunk else chunk.replace(b"\r", b"\n")
 
 
 def normalize_text(raw: bytes) -> bytes:
