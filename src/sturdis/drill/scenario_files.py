@@ -64,8 +64,7 @@ def read_yaml(path: Path, kind: str, *, do: str) -> str:
     """
     try:
         with path.open("rb") as file:
-            # Up to 4 bytes per char.
-            return decoding.decode(file.read(4 * (yaml_lines.MAX_BYTES + 1)))
+            return decoding.read_text(file, yaml_lines.MAX_BYTES)
     except (OSError, ValueError) as error:
         raise DrillError(
             "drill.unreadable",

@@ -1,10 +1,31 @@
-"""Decodes the files that users write. The only supported encoding is UTF-8."""
+"""Reads the small text files that users write. The only supported encoding is UTF-8."""
+
+import errno
+from typing import BinaryIO
+
+from sturdis.text.units import human_bytes
+
+MAX_BYTES = 1 << 20
+"""The default size limit. It guards against a wrong path, and endless input like /dev/zero."""
 
 ENCODING_ADVICE = "save the file as UTF-8"
 
 
 class EncodingError(ValueError):
     """The content is not UTF-8 text. The message never quotes it, since it may be secret."""
+
+
+def read_text(file: BinaryIO, max_bytes: int = MAX_BYTES, errors: str = "strict") -> str:
+    """Read and `decode` a file, without reading beyond the size limit.
+
+    Raises:
+        OSError: The file is unreadable or too large. `strerror` has the reason.
+        EncodingError: As in `decode`.
+    """
+    content = file.read(max_bytes + 1)
+    if len(content) > max_bytes:
+        raise OSError(errno.EFBIG, f"it is larger than {human_bytes(max_bytes)}")
+    return decode(content, errors)
 
 
 def decode(content: bytes, errors: str = "strict") -> str:

@@ -33,10 +33,14 @@ from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.text.units import human_bytes
 
 _L = TypeVar("_L")
 
 CHUNK_BYTES = 1 << 20
+
+MAX_LEADING_JUNK_BYTES = 64 << 20
+"""A file that starts with a longer line that is not a JSON object is not an export."""
 
 MAX_LINE_ERRORS = 100
 """Maximum number of invalid lines for which the error is recorded."""
@@ -111,13 +115,14 @@ def read_summary(path: Path) -> ExportSummary:
     """Read and validate a file, and return its summary.
 
     Raises:
-        UsageError: `usage` if the file is unreadable or has nothing to restore.
+        UsageError: `usage` if the file is unreadable, has an oversized line, or has nothing to
+            restore.
         FormatError: `format.newer` if any line uses a newer format.
     """
     saved = ExportSummary()
     exports = _CompletenessChecker()
     with open_export(path) as file:
-        for number, (offset, content) in enumerate(_iter_raw_lines(file), start=1):
+        for number, (offset, content) in enumerate(_iter_raw_lines(file, path), start=1):
             try:
                 if line := _decode(content, path):
                     exports.add(line)
@@ -253,7 +258,7 @@ def open_export(path: Path) -> Iterator[BinaryIO]:
 def iter_queue_lines(path: Path) -> Iterator[tuple[int, QueueRecord]]:
     """Yield each valid queue line with its offset. Raises the same errors as `read_summary`."""
     with open_export(path) as file:
-        for offset, content in _iter_raw_lines(file):
+        for offset, content in _iter_raw_lines(file, path):
             try:
                 line = _decode(content, path)
             except BadLineError:
@@ -290,20 +295,23 @@ def _decode(content: bytes | BadLineError, path: Path) -> ExportLine | None:
     return None if content.isspace() else export_format.decode(content, str(path))
 
 
-def _iter_raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
+def _iter_raw_lines(file: BinaryIO, path: Path) -> Iterator[tuple[int, bytes | BadLineError]]:
     """Yield each line with its offset, checking the size of long lines before loading them."""
     offset = 0
     while start := file.readline(CHUNK_BYTES):
+        is_object = b"{" in start[:8]
+        limit = MAX_LINE_BYTES if is_object or offset else MAX_LEADING_JUNK_BYTES
         size = len(start)
         chunk = start
         while not chunk.endswith(b"\n") and (chunk := file.readline(CHUNK_BYTES)):
             size += len(chunk)
+            if size > limit:
+                why = f"the line at byte {offset:,} is longer than {human_bytes(limit)}"
+                raise _invalid_file_error(f"cannot read {path}", why)
         if size == len(start):
             yield offset, start
-        elif b"{" not in start[:8]:
+        elif not is_object:
             yield offset, BadLineError("it is not a JSON object")
-        elif size > MAX_LINE_BYTES:
-            yield offset, BadLineError(f"it is longer than {MAX_LINE_BYTES >> 30} GiB")
         else:
             file.seek(offset)
             yield offset, file.read(size)

@@ -126,8 +126,9 @@ def read(path: Path) -> dict[str, str]:
         AccessError: `access.unreadable`.
     """
     try:
-        # Like Node, accept invalid bytes, which are usually in a comment.
-        text = decoding.decode(path.read_bytes(), "replace")
+        with path.open("rb") as file:
+            # Like Node, accept invalid bytes, which are usually in a comment.
+            text = decoding.read_text(file, errors="replace")
     except (OSError, decoding.EncodingError) as error:
         advice = "pass the server's address, such as redis://localhost:6379"
         raise AccessError(

@@ -94,10 +94,7 @@ def read_new_password(path: str) -> str:
 
 
 def _parse(path: str, file: BinaryIO) -> PasswordFile:
-    content = file.read(MAX_BYTES + 1)
-    if len(content) > MAX_BYTES:
-        raise _unreadable_password_error(path, f"it is longer than {MAX_BYTES >> 10} KiB")
-    password = _strip_trailing_blank_lines(decoding.decode(content, "surrogateescape"))
+    password = _strip_trailing_blank_lines(decoding.read_text(file, MAX_BYTES, "surrogateescape"))
     if not password:
         raise _unreadable_password_error(path, "it is empty")
     return PasswordFile(password, readable_by_all=_is_world_readable(file))

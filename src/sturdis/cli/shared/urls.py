@@ -60,7 +60,7 @@ def _read_file(path: str) -> str:
         raise ValueError(f"cannot read the file after @: {error.strerror}") from error
     try:
         with file:
-            return decoding.decode(file.read())
+            return decoding.read_text(file)
     except OSError as error:
         raise ValueError(f"cannot read {path}: {error.strerror}") from error
     except decoding.EncodingError as error:

@@ -151,13 +151,9 @@ def _read_text(path: Path) -> str:
 
     try:
         with sys.stdin.buffer if str(path) == STDIN_PATH else path.open("rb") as file:
-            content = file.read(specfile.MAX_BYTES + 1)
+            return decoding.read_text(file, specfile.MAX_BYTES)
     except OSError as error:
         raise _unreadable_file_error(path, error.strerror or str(error)) from error
-    if len(content) > specfile.MAX_BYTES:
-        raise _unreadable_file_error(path, f"it is larger than {specfile.MAX_BYTES >> 10} KiB")
-    try:
-        return decoding.decode(content)
     except decoding.EncodingError as error:
         raise _unreadable_file_error(path, str(error), decoding.ENCODING_ADVICE) from error
 

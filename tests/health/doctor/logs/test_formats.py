@@ -86,6 +86,19 @@ def test_binary_log_is_never_reported_as_healthy():
             diagnose_log(content)
 
 
+def test_stops_reading_a_binary_file_and_reads_the_next_log():
+    chunks = iter([shake_128().digest(1 << 16)] * 1000)
+    scan = scan_logs([("core", chunks), ("app.log", [LOG])])
+    assert len([*chunks]) > 950
+    assert [(log.name, log.has_binary) for log in scan.logs] == [("core", True), ("app.log", False)]
+    assert scan.logs[1].lines == 6000
+
+
+def test_reads_on_after_binary_data_in_a_log():
+    result = diagnose_log(b"up\n" * 500_000 + shake_128().digest(3 << 19) + b"\n" + LOG)
+    assert "3,000 times" in result.found[0].seen
+
+
 def format_timestamp(second: int) -> str:
     return f"2026-03-01T12:00:0{second}Z"
 

@@ -60,7 +60,7 @@ UnpackedLogs = Iterator[tuple[str, Iterator[bytes]]]
 def unpack(file: "SupportsRead[bytes]", name: str, depth: int = 0) -> UnpackedLogs:
     """Yield the name and content of each log in a file.
 
-    Each log must be consumed before advancing to the next.
+    A log cannot be read after advancing to the next.
 
     Raises:
         UsageError: `usage` if the file is corrupt, encrypted or in an unsupported format.

@@ -49,6 +49,9 @@ MIN_WARNING_COUNT = 5
 TAIL_BLOCKS = 3
 """Number of blocks at the end of each log to search for signs of recovery."""
 
+MAX_EXCESS_BINARY_BLOCKS = 16
+"""A file with this many more binary blocks than text blocks is not a log, and reading stops."""
+
 CONTEXT_BYTES = 80
 """Bytes of context on each side of a match to check against `LogErrorKind.unless`."""
 
@@ -188,8 +191,13 @@ class _Scanner:
         self._last_line_by_kind.clear()
         self._grouped_count = self._non_redis_end_line = 0
         tail: deque[tuple[int, bytes]] = deque(maxlen=TAIL_BLOCKS)
+        excess_binary_blocks = 0
         for block in text.iter_blocks(chunks):
-            self._read_block(log, block)
+            is_binary = block.is_binary
+            excess_binary_blocks += 1 if is_binary else -1
+            if excess_binary_blocks > MAX_EXCESS_BINARY_BLOCKS:
+                break
+            self._read_block(log, block, is_binary=is_binary)
             if not tail:
                 self._record_clients(log, block.text)
             tail.append((block.line, block.text[: block.end]))
@@ -210,7 +218,7 @@ class _Scanner:
             for occurrences in errors_by_key.values():
                 occurrences.update_bounds()
 
-    def _read_block(self, log: LogFile, block: LogBlock) -> None:
+    def _read_block(self, log: LogFile, block: LogBlock, *, is_binary: bool) -> None:
         stems = text.extract_stems(block.text)
         words = self._vocabulary.intersection(stems.split())
         matched_line_ends: set[int] = set()  # end offsets of the lines already matched
@@ -234,11 +242,11 @@ class _Scanner:
         hints += [
             hint for required_stems, hint in _HINTS_BY_STEMS.items() if required_stems <= words
         ]
-        if block.is_binary:
+        if is_binary:
             log.has_binary = True
         elif candidates := _search_unmatched_lines(block, hints, matched_line_ends):
             self._scan_unrecognized(log, block, candidates, matched_line_ends)
-        if not block.is_binary and self._result.warning_lines < MAX_GROUPED_ERRORS:
+        if not is_binary and self._result.warning_lines < MAX_GROUPED_ERRORS:
             self._scan_warnings(log, block, matched_line_ends)
         log.lines = block.line + block.breaks - block.text.endswith(b"\n", 0, block.end)
 
