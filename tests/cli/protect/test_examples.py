@@ -188,7 +188,16 @@ def test_service_script_reads_a_file_saved_on_windows(tmp_path):
 
 @pytest.mark.parametrize(
     "line",
-    ["NAME: hunter2", "hunter2", "export NAME=hunter2", "NAME = hunter2", "=hunter2", "1=hunter2"],
+    [
+        "NAME: hunter2",
+        "hunter2",
+        "export NAME=hunter2",
+        "NAME = hunter2",
+        "=hunter2",
+        "1=hunter2",
+        "A=1\rB=hunter2",
+        "# a comment\rB=hunter2",
+    ],
 )
 def test_service_script_refuses_an_unreadable_line_without_showing_it(tmp_path, line):
     result = run_service_script(tmp_path, f"STURDIS_KEEP=90d\n{line}\n")
