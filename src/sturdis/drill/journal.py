@@ -5,7 +5,6 @@ The file is locked while its run is alive. `sturdis drill undo` replays unlocked
 
 import contextlib
 import errno
-import fcntl
 import os
 import shutil
 import signal
@@ -17,6 +16,7 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from pathlib import Path
 
+from sturdis.access import system
 from sturdis.access.local import files, signals
 from sturdis.access.local.process import AdoptedProcess, process_state
 from sturdis.access.redis.client import RedisConnection
@@ -220,7 +220,7 @@ class Journal(AbstractContextManager["Journal"]):
     def _lock_and_load(self, folder: Path) -> None:
         """Lock the file and load any pending steps left by an earlier process."""
         try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            system.lock(self._file)
         except BlockingIOError as error:
             raise _still_running_error(folder) from error
         try:
@@ -326,7 +326,7 @@ def _is_abandoned(path: Path) -> bool:
         if path.lstat().st_uid != os.geteuid():
             return False
         with path.open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            system.lock(file.fileno(), shared=True)
             content = file.read()
             is_newer = steps.get_format_version(content) > formats.FIRST_VERSION
             return is_newer or bool(

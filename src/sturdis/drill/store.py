@@ -5,7 +5,6 @@ written last.
 """
 
 import contextlib
-import fcntl
 import os
 import shutil
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ from pathlib import Path
 import msgspec
 import platformdirs
 
+from sturdis.access import system
 from sturdis.access.local import files
 from sturdis.drill import journal
 from sturdis.drill.events import JobScan
@@ -56,7 +56,7 @@ def hold_drill_lock() -> Iterator[None]:
         raise _directory_access_error(get_runs_dir(), error) from error
     try:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            system.lock(lock)
         except BlockingIOError as error:
             raise DrillError(
                 "drill.running",
@@ -148,23 +148,14 @@ def write_result(folder: Path, stored: StoredRun, survey: JobScan | None) -> Non
     Raises:
         DrillError: `drill.log_lost`.
     """
-    temp_path = folder / f"{RESULT_FILENAME}.new"
-    try:
+    try:  # private, because the files contain host and queue names
         if survey is not None:
-            _write_private_file(folder / SCAN_FILENAME, msgspec.json.encode(survey))
-        _write_private_file(temp_path, msgspec.json.format(msgspec.json.encode(stored)))
-        temp_path.replace(folder / RESULT_FILENAME)
+            files.write_durably(folder / SCAN_FILENAME, msgspec.json.encode(survey), private=True)
+        content = msgspec.json.format(msgspec.json.encode(stored))
+        files.replace_durably(folder / RESULT_FILENAME, content, private=True)
         files.sync_folder(folder)
     except OSError as error:
-        with contextlib.suppress(OSError):
-            temp_path.unlink(missing_ok=True)
         raise _directory_access_error(folder, error) from error
-
-
-def _write_private_file(path: Path, content: bytes) -> None:
-    """Write a file with owner-only permissions, since it contains host and queue names."""
-    path.touch(mode=0o600)
-    files.write_durably(path, content)
 
 
 def remove_server_data(folder: Path) -> None:

@@ -51,3 +51,17 @@ def test_settings_are_unknown_if_an_include_cannot_be_found(tmp_path):
     conf.write_text("appendonly yes\ninclude overrides.conf\n")
     with pytest.raises(FileNotFoundError):
         server_conf.read(conf)
+
+
+def test_failed_replacement_keeps_the_file_and_leaves_no_temporary_file(tmp_path):
+    path = tmp_path / "state.json"
+    files.replace_durably(path, b"old", private=True)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1, limits[1]))
+    try:
+        with pytest.raises(OSError, match="File too large"):
+            files.replace_durably(path, b"new")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert [*tmp_path.iterdir()] == [path]
+    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"old", 0o600)

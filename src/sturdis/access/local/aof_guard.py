@@ -263,9 +263,7 @@ def _save_tail(content: bytes, cut_folder: Path, name: str) -> Path:
             return path
         number += 1
         path = cut_folder / f"{name}-{number}"
-    temp_path = cut_folder / f"{name}.new"
-    local_files.write_durably(temp_path, content, private=True)
-    temp_path.replace(path)
+    local_files.replace_durably(path, content, private=True)
     for folder in (cut_folder, cut_folder.parent):
         local_files.sync_folder(folder)
     return path

@@ -42,12 +42,7 @@ def save_archive_record(folder: Path, known: KnownArchive) -> None:
     with contextlib.suppress(OSError):
         path = server_registry.record_path("archives", folder)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary = path.with_name(f".{os.getpid()}")
-        try:  # a full disk or a crash must not empty the existing record
-            files.write_durably(temporary, msgspec.json.encode(known))
-            temporary.replace(path)
-        finally:
-            temporary.unlink(missing_ok=True)
+        files.replace_durably(path, msgspec.json.encode(known), temp_name=f".{os.getpid()}")
 
 
 def load_archive_record(folder: Path) -> KnownArchive | None:

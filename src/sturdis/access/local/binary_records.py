@@ -30,12 +30,11 @@ def save_last_binary(folder: Path, program: str) -> None:
     load_last_binary(folder)
     with contextlib.suppress(OSError):
         path = server_registry.record_path("servers", folder)
-        temporary = path.with_name(f".{os.getpid()}")
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temporary.unlink(missing_ok=True)
         entry = _Entry(quote(os.fsencode(program)))
-        files.write_durably(temporary, msgspec.json.encode(entry), private=True)
-        temporary.replace(path)
+        files.replace_durably(
+            path, msgspec.json.encode(entry), private=True, temp_name=f".{os.getpid()}"
+        )
 
 
 def load_last_binary(folder: Path) -> str | None:

@@ -109,10 +109,8 @@ class DataFolder:
 
     def replace_conf(self, text: str) -> None:
         """Replace the config file atomically, since a sentinel stores its state there."""
-        temporary = self.path / f"{self.conf_name}.new"
         with translate_os_errors(self.path):
-            files.write_durably(temporary, text.encode(errors="surrogateescape"), private=True)
-            temporary.replace(self.conf)
+            files.replace_durably(self.conf, text.encode(errors="surrogateescape"), private=True)
 
     def open_log(self, *, again: bool = False) -> BinaryIO:
         """Open the server log, rotating the log from the previous run.
@@ -177,11 +175,9 @@ class DataFolder:
 
     def save_record(self, record: ServerRecord) -> None:
         """Atomically record which server uses the folder."""
-        temporary = self.path / TEMP_RECORD_FILENAME
         with translate_os_errors(self.path):
             text = msgspec.json.format(msgspec.json.encode(record))
-            files.write_durably(temporary, text, private=True)
-            temporary.replace(self.path / RECORD_FILENAME)
+            files.replace_durably(self.path / RECORD_FILENAME, text, private=True)
 
     def write_lock_holder(self, holder: LockHolder) -> None:
         """Record the lock's holder in the lock file."""

@@ -34,6 +34,23 @@ def write_durably(path: Path, content: bytes, *, private: bool = False) -> None:
         os.fsync(file.fileno())
 
 
+def replace_durably(
+    path: Path, content: bytes, *, private: bool = False, temp_name: str = ""
+) -> None:
+    """Like `write_durably`, but a crash or a full disk leaves the previous content in place.
+
+    Writers that hold no lock must pass distinct names for the temporary file.
+    """
+    temporary = path.with_name(temp_name or f"{path.name}.new")
+    try:
+        write_durably(temporary, content, private=private)
+        temporary.replace(path)
+    except OSError:
+        with suppress(OSError):
+            temporary.unlink()
+        raise
+
+
 MAX_SMALL_FILE_BYTES = 1 << 20
 """Size limit in bytes for `read_small`."""
 

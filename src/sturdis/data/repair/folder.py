@@ -6,7 +6,6 @@ after the last, so that the next run can finish an interrupted repair or roll it
 """
 
 import contextlib
-import fcntl
 import mmap
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -14,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, cast
 
+from sturdis.access import system
 from sturdis.access.local import data_folder, root_privileges
 from sturdis.access.local import files as local_files
 from sturdis.access.local.aof_guard import list_names
@@ -386,7 +386,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 lock = os.open(self.path / name, flags, 0o600)
                 self._locks.append(lock)
                 try:
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    system.lock(lock)
                 except BlockingIOError as error:
                     raise folder_in_use_error(
                         self.path, f"another process has locked {name}", undo=self._undo
@@ -512,10 +512,9 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         local_files.sync_folder(self.parts)
 
     def _write_marker(self, marker: RepairMarker) -> None:
-        temporary = self.path / f"{MARKER_FILENAME}.new"
-        temporary.unlink(missing_ok=True)  # another user may own a leftover, and could change it
-        local_files.write_durably(temporary, formats.encode(marker))
-        temporary.rename(self.path / MARKER_FILENAME)
+        # Another user may own a leftover temporary file, and could change it.
+        (self.path / f"{MARKER_FILENAME}.new").unlink(missing_ok=True)
+        local_files.replace_durably(self.path / MARKER_FILENAME, formats.encode(marker))
         local_files.sync_folder(self.path)
 
 

@@ -1,7 +1,6 @@
 """Copy a multi-part AOF into a new data directory that `sturdis up` can use directly."""
 
 import contextlib
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Iterator
@@ -11,6 +10,7 @@ from typing import Protocol
 
 import msgspec
 
+from sturdis.access import system
 from sturdis.access.local import binaries, binary_records, data_folder, root_privileges, signals
 from sturdis.access.local import files as local_files
 from sturdis.access.local.aof_guard import CHUNK_BYTES, iter_chunks, read_head_and_tail, verify_rdb
@@ -215,7 +215,7 @@ class CopyDestination:
 
     def _acquire_lock(self, lock: int) -> None:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            system.lock(lock)
         except OSError as error:
             raise DataError(
                 "data.locked",

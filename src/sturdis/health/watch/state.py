@@ -9,6 +9,7 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
+from sturdis.access.local import files
 from sturdis.errors import DataError, OutputError
 from sturdis.health.watch.alerting.counters import CounterStates
 from sturdis.health.watch.alerting.events import CounterBaseline
@@ -158,14 +159,8 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         Raises:
             OutputError: `output.file`.
         """
-        temp_path = self._file.with_suffix(".new")
         try:
-            # `files.write_durably` needs flags that Windows lacks.
-            with temp_path.open("wb") as file:
-                file.write(formats.encode(state))
-                file.flush()
-                os.fsync(file.fileno())
-            temp_path.replace(self._file)
+            files.replace_durably(self._file, formats.encode(state))
         except OSError as error:
             raise OutputError(
                 "output.file",

@@ -74,11 +74,11 @@ def open_layout(path: Path, name: str, port: int) -> GroupLayout:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         _require_unused_directory(path)
         group_layout = _assign_ports(name, port)
-        temp_path = path / f"{RECORD_FILENAME}.new"
-        files.write_durably(
-            temp_path, msgspec.json.format(msgspec.json.encode(group_layout)), private=True
+        files.replace_durably(
+            path / RECORD_FILENAME,
+            msgspec.json.format(msgspec.json.encode(group_layout)),
+            private=True,
         )
-        temp_path.replace(path / RECORD_FILENAME)
     return group_layout
 
 

@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access import system
+from sturdis.access.local import files
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
@@ -295,10 +296,8 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         stored = ActivityFile(
             queues={name: counter.record for name, counter in self._counters.items()}
         )
-        temp_path = self._path.with_suffix(".new")
         try:
-            temp_path.write_bytes(formats.encode(stored))
-            temp_path.replace(self._path)
+            files.replace_durably(self._path, formats.encode(stored))
         except OSError as error:
             self._warn(f"{self._path} could not be written: {error.strerror or error}")
 
