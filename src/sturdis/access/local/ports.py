@@ -7,7 +7,6 @@ import random
 import socket
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO
 
 from sturdis.access.local import files
 from sturdis.errors import PortError
@@ -16,11 +15,8 @@ from sturdis.model import liveness, replies
 REPLY_TIMEOUT_SECONDS = 1.0
 """Timeout for each reply while a server is starting."""
 
-MAX_REPLY_LINE_BYTES = 1024
-"""Size limit for a reply's first line, large enough for any error message."""
-
-MAX_BULK_REPLY_BYTES = 1 << 20
-"""Maximum bulk reply size in bytes. Two INFO sections take about 3,000 bytes."""
+MAX_REPLY_BYTES = 1 << 20
+"""Maximum reply size in bytes. Two INFO sections take about 3,000 bytes."""
 
 
 @dataclass(frozen=True)
@@ -41,44 +37,52 @@ class _Connection(contextlib.AbstractContextManager["_Connection"]):
     """A connection to a server."""
 
     def __init__(self, host: str, port: int, seconds: float, path: str = "") -> None:
+        import hiredis  # not at the top, so that `up` loads it while the server starts
+
+        self._reader = hiredis.Reader()
         if path:
             self._socket = socket.socket(socket.AF_UNIX)
             self._socket.settimeout(seconds)
             self._socket.connect(path)
         else:
             self._socket = socket.create_connection((host, port), timeout=seconds)
-        self._reader: BinaryIO = self._socket.makefile("rb")
 
     def __exit__(self, *_error: object) -> None:
-        self._reader.close()
         self._socket.close()
 
-    def send_command(self, command: bytes) -> str:
+    def call(self, *words: str) -> object:
+        """Send a command and return its reply. An error reply is returned as an exception."""
+        import hiredis
+
         # A server at maxclients may already have replied and closed the connection.
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            self._socket.sendall(command)
-        return self.read_reply()
-
-    def read_reply(self, errors: str = "replace") -> str:
-        line = self._reader.readline(MAX_REPLY_LINE_BYTES).decode(errors="replace").rstrip("\r\n")
-        if not line:
-            raise ConnectionError("the connection was closed without a reply")
-        if not line.startswith("$"):
-            return line
-        size = int(line[1:]) if line[1:].isdecimal() else MAX_BULK_REPLY_BYTES + 1
-        if size > MAX_BULK_REPLY_BYTES:  # Any program may be listening on the port.
+            self._socket.sendall(hiredis.pack_command(words))  # type: ignore[arg-type]
+        size = 0
+        # Any program may be listening. hiredis raises the last two for a huge array and a bad map.
+        with contextlib.suppress(hiredis.ProtocolError, MemoryError, TypeError):
+            while size < MAX_REPLY_BYTES and (chunk := self._socket.recv(1 << 16)):
+                size += len(chunk)
+                self._reader.feed(chunk)
+                if (reply := self._reader.gets()) is not False:
+                    return reply
+        if size:
             raise ConnectionError("the reply is not a valid Redis reply")
-        return self._reader.read(size + 2).decode(errors=errors)
+        raise ConnectionError("the connection was closed without a reply")
+
+    def read_status(self, *words: str) -> str:
+        """Send a command and return its status as the server wrote it: `+OK` or `-ERR …`."""
+        reply = self.call(*words)
+        return f"+{reply.decode(errors='replace')}" if isinstance(reply, bytes) else f"-{reply}"
 
 
 def ping_port(host: str, port: int, *, seconds: float = REPLY_TIMEOUT_SECONDS) -> str:
-    """Send PING and return the first line of the reply, such as `+PONG` or `-LOADING …`.
+    """Send PING and return the reply, such as `+PONG` or `-LOADING …`.
 
     Raises:
         OSError: The server is unreachable.
     """
     with _Connection(host, port, seconds) as connection:
-        return connection.send_command(b"PING\r\n")
+        return connection.read_status("PING")
 
 
 def ping(address: ProbeAddress, *, seconds: float) -> str:
@@ -87,7 +91,7 @@ def ping(address: ProbeAddress, *, seconds: float) -> str:
         reply = _log_in(connection, address)
         if reply.startswith(liveness.MAX_CLIENTS_REPLY_PREFIX):
             return reply
-        return connection.send_command(b"PING\r\n")
+        return connection.read_status("PING")
 
 
 def try_password(address: ProbeAddress) -> str:
@@ -111,10 +115,11 @@ def read_setting(address: ProbeAddress, name: str) -> str:
     """
     with _Connection(address.host, address.port, REPLY_TIMEOUT_SECONDS, address.socket) as conn:
         _log_in(conn, address)
-        if (reply := conn.send_command(f"CONFIG GET {name}\r\n".encode())) != "*2":
-            raise ConnectionError(reply)
-        conn.read_reply()  # the name
-        return conn.read_reply(errors="surrogateescape").removesuffix("\r\n")
+        match conn.call("CONFIG", "GET", name):
+            case [_, bytes(value)]:
+                return value.decode(errors="surrogateescape")
+            case reply:
+                raise ConnectionError(str(reply))
 
 
 def server_info(address: ProbeAddress, *more: str) -> dict[str, str]:
@@ -127,9 +132,9 @@ def server_info(address: ProbeAddress, *more: str) -> dict[str, str]:
         address.host, address.port, REPLY_TIMEOUT_SECONDS, address.socket
     ) as connection:
         _log_in(connection, address)
-        names = ("server", "persistence", *more)
-        texts = [connection.send_command(f"INFO {name}\r\n".encode()) for name in names]
-        return replies.parse("\n".join(texts))
+        sections = [connection.call("INFO", name) for name in ("server", "persistence", *more)]
+    text = b"\n".join(section for section in sections if isinstance(section, bytes))
+    return replies.parse(text.decode(errors="replace"))
 
 
 def count_keys(port: int) -> int | None:
@@ -140,12 +145,12 @@ def count_keys(port: int) -> int | None:
     try:
         with _Connection(LOOPBACK, port, REPLY_TIMEOUT_SECONDS) as connection:
             # `doctor` attributes NOAUTH errors for any other command to the application.
-            if connection.send_command(b"PING\r\n").startswith("-NOAUTH"):
+            if connection.read_status("PING").startswith("-NOAUTH"):
                 return None
-            reply = connection.send_command(b"DBSIZE\r\n")
+            reply = connection.call("DBSIZE")
     except OSError:
         return None
-    return int(reply[1:]) if reply.startswith(":") else None
+    return reply if isinstance(reply, int) else None
 
 
 def uses_config_file(info: dict[str, str], conf: Path) -> bool:
@@ -161,11 +166,7 @@ def uses_config_file(info: dict[str, str], conf: Path) -> bool:
 
 
 def _log_in(connection: _Connection, address: ProbeAddress) -> str:
-    if address.password is None:
-        return ""
-    args = (b"AUTH", address.password.encode())
-    payload = b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
-    return connection.send_command(b"*%d\r\n%s" % (len(args), payload))
+    return "" if address.password is None else connection.read_status("AUTH", address.password)
 
 
 MAX_SOCKET_PATH_BYTES = 100
