@@ -122,9 +122,15 @@ def test_prometheus_parser_reads_the_output(value, labels, meaning):
 
 
 def test_samples_are_grouped_under_one_header():
-    counter = Metric("one", "counter", "1.", ("l",))
+    counter = Metric("one_total", "counter", "1.", ("l",))
     gauge = Metric("other", "gauge", "2.")
     assert format_exposition([counter(1, "a"), gauge(0.5), counter(2, "b")]) == (
-        b'# HELP one 1.\n# TYPE one counter\none{l="a"} 1\none{l="b"} 2\n'
+        b"# HELP one_total 1.\n# TYPE one_total counter\n"
+        b'one_total{l="a"} 1.0\none_total{l="b"} 2.0\n'
         b"# HELP other 2.\n# TYPE other gauge\nother 0.5\n"
     )
+
+
+def test_label_that_is_not_valid_utf_8_is_replaced():
+    gauge = Metric("one", "gauge", "1.", ("l",))
+    assert format_exposition([gauge(1, "a\udcff")]).endswith(b'one{l="a?"} 1.0\n')

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Literal
 
 from sturdis.model.bullmq.queues import QueueSnapshot, QueueStats, count_unfinished
@@ -34,49 +35,22 @@ class MetricSample:
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-MAX_EXACT_INTEGER = 2.0**53
-"""Upper bound for exact integers in a float. Values up to this are printed in full."""
-
 
 def format_exposition(samples: Iterable[MetricSample]) -> bytes:
-    """Format samples as Prometheus text, grouped by metric. Integers have no decimal point."""
-    families: dict[Metric, bytearray] = {}
+    """Format samples as Prometheus text, grouped by metric."""
+    from prometheus_client import generate_latest
+    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+
+    families: dict[Metric, CounterMetricFamily | GaugeMetricFamily] = {}
     for sample in samples:
         metric = sample.metric
         if metric not in families:
-            families[metric] = bytearray(_format_header(metric).encode())
-        families[metric] += f"{_format_sample(sample)}\n".encode(errors="replace")
-    return b"".join(families.values())
-
-
-def _format_header(metric: Metric) -> str:
-    return f"# HELP {metric.name} {_escape_text(metric.help)}\n# TYPE {metric.name} {metric.kind}\n"
-
-
-def _format_sample(sample: MetricSample) -> str:
-    return f"{sample.metric.name}{_format_labels(sample)} {_format_number(sample.value)}"
-
-
-def _format_labels(sample: MetricSample) -> str:
-    if not sample.labels:
-        return ""
-    pairs = zip(sample.metric.labels, sample.labels, strict=True)
-    labels = ",".join(f'{name}="{_escape_label_value(value)}"' for name, value in pairs)
-    return f"{{{labels}}}"
-
-
-def _format_number(value: float) -> str:
-    if abs(value) < MAX_EXACT_INTEGER and value == int(value):
-        return str(int(value))
-    return repr(value)
-
-
-def _escape_text(text: str) -> str:
-    return text.replace("\\", r"\\").replace("\n", r"\n")
-
-
-def _escape_label_value(text: str) -> str:
-    return _escape_text(text).replace('"', r"\"")
+            family = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
+            families[metric] = family(metric.name, metric.help, labels=metric.labels)
+        # A queue's name can contain surrogate escapes, which the library cannot encode.
+        labels = [label.encode(errors="replace").decode() for label in sample.labels]
+        families[metric].add_metric(labels, sample.value)
+    return generate_latest(SimpleNamespace(collect=families.values))
 
 
 QUEUE_LABELS = ("prefix", "queue")

@@ -109,7 +109,7 @@ def test_exports_work_with_a_read_only_user(backup_env):
             address = next(line.split()[-1] for line in stderr_lines if "metrics at" in line)
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             with opener.open(address) as reply:
-                assert b"sturdis_archive_healthy 1\n" in reply.read()
+                assert b"sturdis_archive_healthy 1.0\n" in reply.read()
         finally:
             process.send_signal(signal.SIGTERM)
     assert process.returncode == 0
