@@ -304,8 +304,8 @@ def _get_state_dirs(request: "TargetRequest | ClusterRequest", spec: "Spec | Non
 
 def _silence_alerts(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
     from sturdis.health.watch import state
-    from sturdis.health.watch.notices import format_time_seconds
     from sturdis.health.watch.notify import silence
+    from sturdis.text.iso_times import format_iso
 
     if seconds > MAX_SILENCE_SECONDS:
         why = "the maximum is 7d. To ignore a finding permanently, use --ignore."
@@ -323,11 +323,9 @@ def _silence_alerts(output: Output, seconds: float, candidates: Sequence[Path]) 
     for folder in folders:
         silence.request_silence(folder, until)
     if output.json:
-        output.print_json({"silenced_until": format_time_seconds(until) if seconds else None})
+        output.print_json({"silenced_until": format_iso(until) if seconds else None})
     elif seconds:
-        output.text(
-            f"Alerts are muted until {format_time_seconds(until)}. Open alerts are sent then."
-        )
+        output.text(f"Alerts are muted until {format_iso(until)}. Open alerts are sent then.")
     else:
         output.text("Alerts are unmuted. Open alerts are sent at the next check.")
     return OK

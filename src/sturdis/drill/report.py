@@ -7,7 +7,6 @@ records the outcome of each job, such as processed or lost.
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
 
 import msgspec
 
@@ -27,6 +26,7 @@ from sturdis.drill.verdict import DrillTiming
 from sturdis.model import address, formats
 from sturdis.model.commands import DEFAULT_COMMANDS, options_to_args
 from sturdis.model.report import Verdict
+from sturdis.text.iso_times import format_utc
 from sturdis.text.units import pluralize
 
 # Special `--target` values for a temporary server and for the running local server.
@@ -325,7 +325,7 @@ def _format_line(label: str, text: str) -> str:
 
 def format_timestamp(moment: int) -> str:
     """Format a Unix timestamp in milliseconds as UTC."""
-    return datetime.fromtimestamp(moment / 1000, UTC).isoformat(" ", "milliseconds")[:-6] + "Z"
+    return f"{format_utc(moment // 1000)}.{moment % 1000:03}Z"
 
 
 def format_metric(value: float | None) -> str:

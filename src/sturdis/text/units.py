@@ -1,5 +1,6 @@
 """Parses and formats byte quantities, durations and text for messages."""
 
+import math
 import re
 from collections.abc import Iterable, Sequence
 from decimal import ROUND_CEILING, Decimal
@@ -206,6 +207,11 @@ def format_duration(seconds: float) -> str:
     if seconds < 2 * hour:
         return f"{seconds / minute:.0f}m"
     return f"{seconds / hour:.1f}h" if seconds < 2 * day else f"{seconds / day:.0f} days"
+
+
+def format_age(time_ms: int, now_ms: int) -> str:
+    """Return the time since an event, rounded up, so that "the last 3s" includes the event."""
+    return format_duration(math.ceil(max(1, now_ms - time_ms) / 1000))
 
 
 _UNIT_NAMES = {

@@ -29,7 +29,6 @@ from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify.dispatch import DeploymentLabels
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import content, findings
-from sturdis.health.watch.page.charts import format_datetime
 from sturdis.health.watch.page.content import QUEUES_PER_PAGE, PageParams
 from sturdis.health.watch.page.server import DashboardServer
 from sturdis.health.watch.page.style import SCRIPT
@@ -39,6 +38,7 @@ from sturdis.health.watch.state import default_state_dir
 from sturdis.health.watch.view import WatchView
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
+from sturdis.text.iso_times import format_utc
 from tests.health.watch import example
 from tests.health.watch.dashboard import (
     IDLE,
@@ -571,9 +571,7 @@ def test_dashboard_shows_exports_and_restore_command(tmp_path):
             ".//section"
         )[-1]
         rows = dict(zip(texts(section, ".//th"), texts(section, ".//td"), strict=True))
-        first, *_, last = (
-            format_datetime(exported_ms / 1000) for exported_ms in view.archive.exports
-        )
+        first, *_, last = (format_utc(exported_ms / 1000) for exported_ms in view.archive.exports)
         assert rows["Exports"].endswith(f"from {first} to {last}")
         assert "Longest gap" in rows
         assert "Restorable" not in rows

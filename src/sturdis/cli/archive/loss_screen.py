@@ -1,7 +1,6 @@
 """Format data losses, backup faults and stuck jobs for `archive` and `restore`."""
 
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
 
 from sturdis.cli.shared import screen
 from sturdis.data.archive import losses as lost_jobs
@@ -11,15 +10,11 @@ from sturdis.data.archive.interface import OpenLoss
 from sturdis.data.archive.restores import StuckItem
 from sturdis.model.bullmq.queues import queue_to_dict
 from sturdis.text import units
+from sturdis.text.iso_times import format_utc
 from sturdis.text.pasteable import ensure_period
 
 MAX_QUEUES_SHOWN = 5
 """Maximum number of queues listed per loss. JSON output is not truncated."""
-
-
-def format_utc(time_ms: int) -> str:
-    """Format a timestamp in UTC with second precision and no time zone suffix."""
-    return f"{datetime.fromtimestamp(time_ms // 1000, UTC):%Y-%m-%d %H:%M:%S}"
 
 
 def format_sentence(text: str) -> str:
@@ -34,7 +29,7 @@ def format_table(losses: Sequence[OpenLoss], *, is_numbered: bool = False) -> st
         (
             str(number),
             loss.short_id,
-            format_utc(loss.time_ms),
+            format_utc(loss.time_ms / 1000),
             loss.cause,
             "unknown" if loss.jobs is None else f"{loss.jobs:,}",
             units.format_list([queue.short_name for queue in loss.queues], MAX_QUEUES_SHOWN)

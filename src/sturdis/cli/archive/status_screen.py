@@ -109,15 +109,12 @@ def _format_restore_test(proof: RestoreTestResult | None) -> str:
         return "not run since damage was found"
     verdict = "failed" if proof.differences else "passed"
     scope = ", for the queues only" if proof.left_out else ""
-    return f"{verdict} {_format_age(proof.time_ms)} ago{scope}"
-
-
-def _format_age(time_ms: int) -> str:
-    return units.format_duration(max(0, clock.now_ms() - time_ms) / 1000)
+    return f"{verdict} {units.format_age(proof.time_ms, clock.now_ms())} ago{scope}"
 
 
 def _format_auto_restore(record: AutoRestore) -> str:
-    summary = f"{_format_age(record.time_ms)} ago, the backup process {record.summary}."
+    age = units.format_age(record.time_ms, clock.now_ms())
+    summary = f"{age} ago, the backup process {record.summary}."
     return "\n".join((summary, *record.details))
 
 

@@ -4,7 +4,6 @@ import json
 import math
 from collections import Counter
 from collections.abc import Iterator
-from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
@@ -16,6 +15,7 @@ from sturdis.queues import undo_file
 from sturdis.queues.data_filter import FilterEvaluationError, loads
 from sturdis.queues.lookup import JobDetail
 from sturdis.queues.reason_filter import MAX_VALUE_LENGTH
+from sturdis.text.iso_times import format_utc
 from sturdis.text.redaction import redact_stored_value
 from sturdis.text.units import make_printable, pluralize
 
@@ -122,7 +122,7 @@ def _format_multiline_field(
 
 def _format_timestamp(raw_value: bytes) -> str:
     try:
-        return f"{datetime.fromtimestamp(int(raw_value) / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        return f"{format_utc(int(raw_value) / 1000)} UTC"
     except (ValueError, OverflowError, OSError):
         return to_text(raw_value)
 

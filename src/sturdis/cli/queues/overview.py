@@ -165,8 +165,8 @@ def _format_cells(row: QueueRow) -> dict[str, str]:
         "delayed": _format_compact_number(row.delayed),
         "parents": _format_compact_number(row.parents),
         "failed": _format_compact_number(row.failed),
-        "oldest": _format_age(row.oldest),
-        "running": _format_age(row.running),
+        "oldest": _format_duration_cell(row.oldest),
+        "running": _format_duration_cell(row.running),
         "in/s": "?" if row.added is None else _format_compact_number(row.added),
         "out/s": "?" if row.finished is None else _format_compact_number(row.finished),
         "workers": "paused" if row.is_paused else workers,
@@ -177,7 +177,7 @@ def _format_cells(row: QueueRow) -> dict[str, str]:
     return cells
 
 
-def _format_age(seconds: float) -> str:
+def _format_duration_cell(seconds: float) -> str:
     # Avoid spaces, which would break scripts that split on whitespace.
     return format_duration(seconds).replace(" days", "d") if seconds else "-"
 

@@ -18,7 +18,7 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import signals
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.client import RedisConnection
-from sturdis.cli.archive import loss_screen, unreadable
+from sturdis.cli.archive import unreadable
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
@@ -49,6 +49,7 @@ from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
+from sturdis.text.iso_times import format_utc
 
 ExcludedLossFinder = Callable[[Collection[Queue]], Sequence[OtherDatabaseLoss]]
 """A callable that takes the restored queues and returns the losses in excluded databases."""
@@ -321,7 +322,7 @@ def build_origin(
     caveats = _iter_caveats(replace(found, others=()) if loss else found)
     if loss:
         cause = loss.cause if loss.kind else "unknown cause"
-        causes = [f"Loss {loss.short_id}: {cause} at {loss_screen.format_utc(loss.time_ms)} UTC."]
+        causes = [f"Loss {loss.short_id}: {cause} at {format_utc(loss.time_ms / 1000)} UTC."]
     return restore_jobs.RestoreOrigin(
         heading=[*causes, *source.heading(found)],
         outcomes=found.outcomes,

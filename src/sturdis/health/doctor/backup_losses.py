@@ -1,7 +1,6 @@
 """Builds the finding for jobs that the server has lost and the backup still has."""
 
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
@@ -13,6 +12,7 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.precautions import RESTART_PRECAUTION
 from sturdis.model.report import Severity
 from sturdis.model.steps import Step, Steps, keep_together, make_step, select_first_step
+from sturdis.text.iso_times import format_utc
 from sturdis.text.units import pluralize
 
 MAX_LOSSES_SHOWN = 3
@@ -58,8 +58,7 @@ def _iter_steps_for_several(
     if command := build_list_losses_command(advice):
         yield make_step("restore the jobs. This command shows a plan, and asks first", command)
     for loss in losses[:MAX_LOSSES_SHOWN]:
-        time = datetime.fromtimestamp(loss.time_ms / 1000, UTC)
-        purpose = f"to restore only the loss at {time:%Y-%m-%d %H:%M:%S} UTC"
+        purpose = f"to restore only the loss at {format_utc(loss.time_ms / 1000)} UTC"
         yield replace(_suggest_restore(loss, advice), text=purpose)
         yield from _suggest_acknowledging(loss, advice)
 

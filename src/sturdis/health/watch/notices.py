@@ -2,7 +2,6 @@
 
 import hashlib
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import Literal
 
 from msgspec import Struct
@@ -21,6 +20,7 @@ from sturdis.model.report import Severity
 from sturdis.model.steps import (
     collect_steps,
 )
+from sturdis.text.iso_times import format_iso
 from sturdis.text.units import pluralize
 
 NoticeKind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest", "ready"]
@@ -168,8 +168,8 @@ class Notice(Struct, frozen=True):
         finding = self.finding
         return {
             "kind": self.kind,
-            "at": format_time_seconds(self.at),
-            "since": format_time_seconds(finding.since or self.at),
+            "at": format_iso(self.at),
+            "since": format_iso(finding.since or self.at),
             "id": finding.id,
             "severity": finding.severity.value,
             "prefix": finding.prefix,
@@ -281,8 +281,3 @@ def format_short_location(finding: Diagnosis) -> str:
 def fingerprint(text: str) -> str:
     """Return a 32-character hex digest of a string."""
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
-
-
-def format_time_seconds(seconds: float) -> str:
-    """Format a Unix timestamp as ISO 8601 in UTC."""
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -12,7 +12,7 @@ from sturdis.model.replies import Command, Reply, as_byte_strings, as_int, as_te
 from sturdis.queues.check import evidence as check_evidence
 from sturdis.queues.check.index import QueueFinding
 from sturdis.queues.check.states import CheckedQueue, parse_zset_states
-from sturdis.text.units import format_duration, make_printable
+from sturdis.text.units import format_age, make_printable
 
 JobFactsById = dict[bytes, JobFacts]
 
@@ -244,8 +244,8 @@ def _summarize_states(states: Sequence[str]) -> list[str]:
 
 
 def _format_evidence(kind: ProblemKind, job: JobFacts, now_ms: int) -> str:
-    def format_age(at_ms: bytes | None) -> str:
-        return f"{format_duration(max(0, now_ms - as_int(at_ms)) / 1000)} ago"
+    def format_ago(at_ms: bytes | None) -> str:
+        return f"{format_age(as_int(at_ms), now_ms)} ago"
 
     fields = job.fields
     if kind is ProblemKind.PARENT_GONE:
@@ -262,12 +262,12 @@ def _format_evidence(kind: ProblemKind, job: JobFacts, now_ms: int) -> str:
     if kind is ProblemKind.UNKNOWN_KEYS:
         return ""
     if fields.finishedOn and job.is_job:
-        return f"it {'failed' if job.has_failed else 'finished'} {format_age(fields.finishedOn)}"
+        return f"it {'failed' if job.has_failed else 'finished'} {format_ago(fields.finishedOn)}"
     if job.is_job:
         started = (
-            f", and last started {format_age(fields.processedOn)}" if fields.processedOn else ""
+            f", and last started {format_ago(fields.processedOn)}" if fields.processedOn else ""
         )
-        return f"it was added {format_age(fields.timestamp)}{started}"
+        return f"it was added {format_ago(fields.timestamp)}{started}"
     names = sorted(map(as_text, job.names)) or job.parts
     return f"it contains only {', '.join(names)}"
 

@@ -2,7 +2,6 @@
 
 # ruff: noqa: ARG002  the protocol has arguments that only the stream needs
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -238,8 +237,9 @@ def _measure_flush_coverage(status: inventory.ExportBackupStatus) -> FlushCovera
 
 def _iter_summary_fields(status: inventory.ExportBackupStatus) -> Iterator[tuple[str, str]]:
     if newest := status.newest:
-        yield "Last write", f"{_format_age(status.reported_ms)} ago"
-        when = f"{_format_age(newest.time_ms)} ago ({format_time_ms(newest.time_ms)})"
+        now_ms = clock.now_ms()
+        yield "Last write", f"{units.format_age(status.reported_ms, now_ms)} ago"
+        when = f"{units.format_age(newest.time_ms, now_ms)} ago ({format_time_ms(newest.time_ms)})"
         yield "Last export", f"{when}, {describe_contents(newest)}"
         yield from describe_coverage(newest, [*_describe_jobs_at_risk(status)])
 
@@ -248,7 +248,8 @@ def _describe_jobs_at_risk(status: inventory.ExportBackupStatus) -> Iterator[str
     coverage = status.coverage
     lags = sorted(coverage.lags, key=lambda lag: lag.since_ms)
     for lag in lags[:MAX_LAGS_SHOWN]:
-        jobs = f"the jobs added to {lag.queue.short_name} in the last {_format_age(lag.since_ms)}"
+        age = units.format_age(lag.since_ms, clock.now_ms())
+        jobs = f"the jobs added to {lag.queue.short_name} in the last {age}"
         yield f"{jobs}: {LAG_REASONS[lag.cause]}"
     if hidden_count := len(lags[MAX_LAGS_SHOWN:]):
         yield f"new jobs in {units.pluralize(hidden_count, 'more queue')} (--json lists all)"
@@ -256,10 +257,6 @@ def _describe_jobs_at_risk(status: inventory.ExportBackupStatus) -> Iterator[str
         yield "unknown, because the backup was not compared with its server"
     elif not lags:
         yield f"no job that was added before {format_time_ms(coverage.compared_ms)}"
-
-
-def _format_age(time_ms: int) -> str:
-    return units.format_duration(math.ceil(max(1, clock.now_ms() - time_ms) / 1000))
 
 
 def _to_restore_point(export: inventory.StoredExport) -> RestorePointInfo:

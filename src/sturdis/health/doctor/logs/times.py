@@ -2,10 +2,12 @@
 
 import re
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import lru_cache
 
 from msgspec import Struct
+
+from sturdis.text.iso_times import format_utc
 
 MAX_ZONE_OFFSET = 14 * 3600
 """Maximum time zone offset from UTC, in seconds."""
@@ -119,6 +121,4 @@ def _parse_date_candidates(date: str) -> list[tuple[int, int, int]]:
 
 
 def _from_epoch(epoch: float) -> LogTimestamp:
-    return LogTimestamp(
-        f"{datetime.fromtimestamp(epoch, UTC):%Y-%m-%d %H:%M:%S} UTC", epoch // 1, (epoch,)
-    )
+    return LogTimestamp(f"{format_utc(epoch)} UTC", epoch // 1, (epoch,))

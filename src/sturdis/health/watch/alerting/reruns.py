@@ -10,11 +10,11 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from sturdis.health.doctor.rules.advice import queue_command
 from sturdis.health.watch.activity import ANY_ERROR, AffectedJobs
-from sturdis.health.watch.notices import format_time_seconds
 from sturdis.model.bullmq import n8n
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.steps import Step, make_step
+from sturdis.text.iso_times import format_iso
 
 CLOCK_SKEW_SECONDS = 1
 """Margin added to time ranges, because events use the server's clock and jobs use the worker's."""
@@ -86,7 +86,7 @@ def _build_filter_args(name: str, error: str, since: float, until: float | None)
         filters += ["--name", name]
     if error:
         filters += ["--signature", error]
-    filters += ["--failed-after", format_time_seconds(math.floor(since) - CLOCK_SKEW_SECONDS)]
+    filters += ["--failed-after", format_iso(math.floor(since) - CLOCK_SKEW_SECONDS)]
     if until is not None:
-        filters += ["--failed-before", format_time_seconds(math.ceil(until) + CLOCK_SKEW_SECONDS)]
+        filters += ["--failed-before", format_iso(math.ceil(until) + CLOCK_SKEW_SECONDS)]
     return filters

@@ -10,7 +10,6 @@ from sturdis.health.watch.notices import (
     Notice,
     format_group_title,
     format_short_location,
-    format_time_seconds,
 )
 from sturdis.model.explanation import Explanation, Likelihood
 from sturdis.model.steps import (
@@ -20,6 +19,7 @@ from sturdis.model.steps import (
     merge_steps,
     select_first_step,
 )
+from sturdis.text.iso_times import format_iso
 from sturdis.text.pasteable import (
     COMMAND_INDENT,
     ensure_period,
@@ -218,7 +218,7 @@ def _format_status(group: NoticeGroup, detail: DetailLevel) -> str:
 
     def format_time(seconds: float) -> str:
         if detail is DetailLevel.FULL:
-            return format_time_seconds(seconds)
+            return format_iso(seconds)
         time = datetime.fromtimestamp(seconds, UTC)
         return f"{time:%H:%M} UTC" if first.at - seconds < 12 * 3600 else f"{time:%b %d, %H:%M} UTC"
 

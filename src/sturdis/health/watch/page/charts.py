@@ -8,6 +8,7 @@ from typing import NamedTuple
 from sturdis.health.watch.history import DAY, HOUR, RESOLUTION_BY_SPAN, WEEK
 from sturdis.health.watch.page.scales import COUNT_SCALE, AxisScale
 from sturdis.text import pages
+from sturdis.text.iso_times import format_utc
 
 VIEWBOX_WIDTH = 1000
 """The width of the time axis in SVG units."""
@@ -56,11 +57,6 @@ class TimeAxis(NamedTuple):
         """The timestamps of the axis labels."""
         step = TICK_SECONDS_BY_SPAN[self.span]
         return range(int((self.now - self.span) // step + 1) * step, int(self.now), step)
-
-
-def format_datetime(at: float) -> str:
-    """Format a Unix time as a date and time in UTC."""
-    return f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S}"
 
 
 def render_chart(
@@ -164,7 +160,7 @@ def _render_bands(
         for mark in marks
     }
     for (left, right, _kind), mark in by_position.items():
-        times = " to ".join(dict.fromkeys((format_datetime(mark.begin), format_datetime(mark.end))))
+        times = " to ".join(dict.fromkeys((format_utc(mark.begin), format_utc(mark.end))))
         title = ": ".join(filter(None, (mark.queue_label, mark.what, times)))
         yield pages.svg_band(
             kind=mark.kind + kind, left=left, right=right, top=top, height=height, title=title

@@ -12,13 +12,14 @@ from sturdis.health.watch.alerting.loss_endings import summarize_events
 from sturdis.health.watch.history import DAY, HOUR, WEEK, HistoryDatabase
 from sturdis.health.watch.notices import Notice, format_group_title, get_group_key, get_urgency
 from sturdis.health.watch.page import backup, findings, jobs, markup, queues, status
-from sturdis.health.watch.page.charts import TimeAxis, format_datetime
+from sturdis.health.watch.page.charts import TimeAxis
 from sturdis.health.watch.page.markup import render_section
 from sturdis.health.watch.page.style import SCRIPT, STATIC_PAGE_CSP, STYLE
 from sturdis.health.watch.page.trends import TrendCharts, build_mark
 from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS
 from sturdis.health.watch.view import WatchView
 from sturdis.text import pages
+from sturdis.text.iso_times import format_utc
 from sturdis.text.pages import escape_text
 from sturdis.text.units import format_duration, truncate
 
@@ -163,7 +164,7 @@ class _DashboardRenderer:
         yield f'</div><p class="dim"><span>{escape_text(subject)}</span> '
         if view.at:
             interval_text = f", every {format_duration(view.every)}" if self._params else ""
-            yield f"<span>Checked {format_datetime(view.at)} UTC{interval_text}</span>"
+            yield f"<span>Checked {format_utc(view.at)} UTC{interval_text}</span>"
         yield "</p>"
         for warning in (
             *warnings,
@@ -312,7 +313,7 @@ class _DashboardRenderer:
             activity = {name: counts for name, counts in activity.items() if name == self._queue}
             max_rows = None
         since = min((counts.since for counts in activity.values()), default=0)
-        period = f"<small>counted since {format_datetime(since)}</small>" if since else ""
+        period = f"<small>counted since {format_utc(since)}</small>" if since else ""
         if table := jobs.render_job_names(activity, self._render_queue_link, max_rows):
             yield render_section("jobs", "Jobs by name", table, period)
         # Measure lateness at the time of the last check, since there is no newer data.

@@ -8,7 +8,6 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice, format_group_title, get_finding_key, get_group_key
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import markup
-from sturdis.health.watch.page.charts import format_datetime
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.explanation import (
     group_causes,
@@ -18,6 +17,7 @@ from sturdis.model.steps import (
     iter_step_lines,
 )
 from sturdis.text import pages
+from sturdis.text.iso_times import format_utc
 from sturdis.text.pages import escape_text
 from sturdis.text.pasteable import COMMAND_INDENT, split_commands
 from sturdis.text.units import capitalize, format_duration, format_list, pluralize, truncate
@@ -176,7 +176,7 @@ def render_events(notices: Sequence[Notice], limit: int | None) -> Iterator[str]
         by_time.setdefault(notice.at, []).append(notice.finding)
     rows: list[str] = []
     for timestamp, findings in list(by_time.items())[:limit]:
-        times = dict.fromkeys(findings, format_datetime(timestamp))
+        times = dict.fromkeys(findings, format_utc(timestamp))
         rows += render_finding_rows(findings, times.__getitem__, limit, scope=f"event {timestamp}")
     return render_collapsed_list("events", rows, "Earlier events")
 
@@ -188,7 +188,7 @@ def render_resolutions(notices: Sequence[Notice]) -> Iterator[str]:
         finding = notice.finding
         what = notice.resolution_headline
         summary = _render_summary(
-            "", finding.queue_label or finding.node, what, format_datetime(notice.at)
+            "", finding.queue_label or finding.node, what, format_utc(notice.at)
         )
         entries = (
             ("Alert", escape_text(finding.what)),
@@ -213,7 +213,7 @@ def render_backup(view: ArchiveView, now: float) -> Iterator[str]:
     for loss in missing_first[:MAX_BACKUP_ROWS]:
         rank = "critical" if loss.is_missing else "minor"
         tag = markup.render_tag(rank, "data loss") if loss.is_missing else ""
-        summary = _render_summary(tag, "", loss.what, format_datetime(loss.at))
+        summary = _render_summary(tag, "", loss.what, format_utc(loss.at))
         fix = _render_definition_list([("Fix", render_advice(loss.do))])
         yield markup.render_expandable(
             f"loss {loss.at}", rank, summary, fix, is_open=loss.is_missing
@@ -233,7 +233,7 @@ def _describe_ranges(view: ArchiveView) -> Iterator[tuple[str, str]]:
     if times := [time_ms / 1000 for time_ms in view.exports]:
         yield (
             "Exports",
-            f"{len(times):,}, from {format_datetime(times[0])} to {format_datetime(times[-1])}",
+            f"{len(times):,}, from {format_utc(times[0])} to {format_utc(times[-1])}",
         )
         if gap := max(pairwise(times), key=lambda pair: pair[1] - pair[0], default=None):
             yield "Longest gap", _format_gap(*gap)
@@ -246,14 +246,14 @@ def _describe_ranges(view: ArchiveView) -> Iterator[tuple[str, str]]:
         name = "Damaged" if chain.problems else "Restorable"
         yield (
             name,
-            "; ".join((f"{format_datetime(start)} to {format_datetime(end)}", *chain.problems)),
+            "; ".join((f"{format_utc(start)} to {format_utc(end)}", *chain.problems)),
         )
     if not (view.exports or view.chains or view.error):
         yield "Restorable", "nothing"
 
 
 def _format_gap(start: float, end: float) -> str:
-    return f"{format_datetime(start)} to {format_datetime(end)} ({format_duration(end - start)})"
+    return f"{format_utc(start)} to {format_utc(end)} ({format_duration(end - start)})"
 
 
 def _describe_backup_checks(view: ArchiveView, now: float) -> Iterator[tuple[str, str]]:
@@ -267,8 +267,8 @@ def _describe_backup_checks(view: ArchiveView, now: float) -> Iterator[tuple[str
         )
         yield (
             "Restore test",
-            f"{format_datetime(timestamp)}, {format_duration(now - timestamp)} ago: {result}",
+            f"{format_utc(timestamp)}, {format_duration(now - timestamp)} ago: {result}",
         )
     elif not view.error:
         yield "Restore test", "none recorded"
-    yield ("Read error", view.error) if view.error else ("Checked", format_datetime(view.at))
+    yield ("Read error", view.error) if view.error else ("Checked", format_utc(view.at))

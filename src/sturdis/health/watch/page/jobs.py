@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 
 from sturdis.health.watch.activity import UNNAMED, JobStats, QueueActivity, SchedulerStats
-from sturdis.health.watch.page.charts import format_datetime
 from sturdis.health.watch.page.markup import UNKNOWN_HTML, QueueLink, render_key_attribute
+from sturdis.text.iso_times import format_utc
 from sturdis.text.pages import escape_text
 from sturdis.text.units import format_duration, truncate
 
@@ -90,7 +90,7 @@ def _render_relative_time(timestamp: float, now: float) -> str:
     distance = format_duration(abs(now - timestamp))
     relative = f"in {distance}" if timestamp > now else f"{distance} ago"
     try:
-        return f'<span title="{format_datetime(timestamp)} UTC">{relative}</span>'
+        return f'<span title="{format_utc(timestamp)} UTC">{relative}</span>'
     except (ValueError, OverflowError, OSError):  # a scheduler can be due after the year 9999
         return relative
 

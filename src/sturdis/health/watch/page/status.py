@@ -9,9 +9,9 @@ from typing import NamedTuple
 from sturdis.health.doctor.catalog import FindingTrait, get_entry, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import get_finding_key, get_urgency, is_problem
-from sturdis.health.watch.page.charts import format_datetime
 from sturdis.health.watch.rounds import has_sampled_lists
 from sturdis.health.watch.view import WatchView
+from sturdis.text.iso_times import format_utc
 from sturdis.text.units import format_duration, pluralize
 
 STALE_GRACE_SECONDS = 120
@@ -40,7 +40,7 @@ def is_stale(view: WatchView, now: float) -> bool:
 def iter_delivery_warnings(view: WatchView) -> Iterator[str]:
     """Yield the reasons why an alert might not reach anyone."""
     if view.silenced_until:
-        yield f"Alerts are silenced until {format_datetime(view.silenced_until)} UTC."
+        yield f"Alerts are silenced until {format_utc(view.silenced_until)} UTC."
     if not view.is_delivered:
         yield "An alert could not be delivered. See the watcher's log."
     if view.is_heartbeat_lost:
