@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from sturdis.errors import FormatError, SpecError
 from sturdis.model.spec import Spec
+from sturdis.text import decoding
 from sturdis.text.env_values import parse_text, read_variable
 from sturdis.text.logs import Logger
 from sturdis.text.units import parse_duration
@@ -146,20 +147,15 @@ def _find_in_cwd() -> Path | None:
 
 
 def _read_text(path: Path) -> str:
-    from sturdis.model.spec import document
     from sturdis.model.spec import file as specfile
 
     try:
         with sys.stdin.buffer if str(path) == STDIN_PATH else path.open("rb") as file:
-            content = file.read(specfile.MAX_BYTES + 1)
+            return decoding.read_text(file, specfile.MAX_BYTES)
     except OSError as error:
         raise _unreadable_file_error(path, error.strerror or str(error)) from error
-    if len(content) > specfile.MAX_BYTES:
-        raise _unreadable_file_error(path, f"it is larger than {specfile.MAX_BYTES >> 10} KiB")
-    try:
-        return document.decode(content)
-    except ValueError as error:
-        raise _unreadable_file_error(path, str(error)) from error
+    except decoding.EncodingError as error:
+        raise _unreadable_file_error(path, str(error), decoding.ENCODING_ADVICE) from error
 
 
 def _describe_origin(path: Path) -> str:
@@ -175,10 +171,10 @@ def _get_path_from_env() -> Path | None:
     return Path(path) if path else None
 
 
-def _unreadable_file_error(path: Path, why: str) -> SpecError:
+def _unreadable_file_error(path: Path, why: str, do: str = "") -> SpecError:
     return SpecError(
         "spec.unreadable",
         f"cannot read the config file {path}",
         why=why,
-        do="pass another file with --spec FILE, or use the defaults with --spec /dev/null",
+        do=do or "pass another file with --spec FILE, or use the defaults with --spec /dev/null",
     )
