@@ -20,7 +20,7 @@ SOURCE = ROOT / "src/sturdis"
 
 STORES_DATA = re.compile(
     r"import .*\bformats\b|sturdis\.formats|json\.(encode|dumps?)\(|msgpack\.encode"
-    r"|sqlite3\.connect|store\.(create|upload)\(|write_durably\("
+    r"|sqlite3\.connect|store\.(create|upload)\(|(write|replace)_durably\("
 )
 """Matches the source of a module that may store data."""
 

@@ -108,9 +108,9 @@ class _ChainSpan(Struct, frozen=True):
             unchecked, sum(entry.count for entry in objects), on_progress, doing
         ):
             if previous:
-                conn = layout.ChainEnd(previous.head.end, previous.sha256)
+                chain_end = layout.ChainEnd(previous.head.end, previous.sha256)
                 layout.require_successor(
-                    self.chain.name, segment.head, previous.head.number + 1, conn
+                    self.chain.name, segment.head, previous.head.number + 1, chain_end
                 )
             if segment.head.end > self.offset and segment.head.time_ms > self.time_ms:
                 yield segment
