@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from sturdis.cli.shared import junit
 from sturdis.errors import TargetError
+from sturdis.model.explanation import Explanation
 from sturdis.model.report import Finding, Report, Verdict
 
 pytestmark = pytest.mark.pure
@@ -16,10 +17,8 @@ FINDINGS = st.lists(
         Finding,
         check=TEXT,
         promise=TEXT,
-        seen=TEXT,
         verdict=st.sampled_from(Verdict),
-        why=TEXT,
-        do=TEXT,
+        explanation=st.builds(Explanation.from_text, TEXT, TEXT, TEXT),
     ),
     min_size=1,
 )

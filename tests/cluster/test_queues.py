@@ -85,7 +85,7 @@ def test_queue_subcommands_work_on_kubernetes(deployed, tmp_path):
     assert len(output["jobs"]) == 3
     first = output["jobs"][0]["fields"]["data"]
     where = f"data.of == {json.loads(first)['of']}"
-    assert queues("retry", "mails", "--where", where, "--yes")["jobs"] == 1
+    assert queues("retry", "mails", "--where", where, "--yes")["changed_jobs"] == 1
     removed = sturdis(
         "queues",
         "remove",
@@ -98,7 +98,7 @@ def test_queue_subcommands_work_on_kubernetes(deployed, tmp_path):
     )
     (undoing,) = re.findall(r"(?m)^To restore the jobs, run:\n  sturdis (.*)$", removed.stdout)
     assert sturdis(*shlex.split(undoing), "--yes").stdout == "Restored 9 jobs\n"
-    assert queues("promote", "mails", "--yes")["jobs"] == 10
+    assert queues("promote", "mails", "--yes")["changed_jobs"] == 10
     assert queues("clean", "mails", "--yes")["jobs"] == 10
     assert queues("pause", "mails", "--reason", "test")["changed"]
     (row,) = queues()["queues"]

@@ -79,7 +79,7 @@ def test_changes_specified_jobs_and_explains_skipped_ones(conn, run):
     retried = run("retry", "mails", "1", "5", "9", "--yes", "--json")
     report = json.loads(retried.stdout)
     assert retried.returncode == 1
-    assert report["jobs"] == 1
+    assert report["changed_jobs"] == 1
     assert [entry["why"] for entry in report["skipped"]] == ["is completed", "does not exist"]
     assert run("promote", "mails", "3", "--yes").returncode == 0
     assert run("remove", "mails", "6", "5", "--yes").returncode == 0
@@ -109,7 +109,7 @@ def test_plan_and_result_list_skipped_jobs_with_reasons(conn, run):
     conn.call("SADD", "bull:orders:1:dependencies", QUEUE.key("2"))
     conn.call("ZADD", QUEUE.key("repeat"), 9, "report")
     planned = json.loads(run("promote", "mails", "--dry-run", "--json").stdout)
-    assert planned["jobs"] == {"delayed": 3}
+    assert planned["selected"] == {"delayed": 3}
     assert planned["stayed"] == [{"id": scheduled, "why": "next job of a scheduler"}]
     removed = run("remove", "mails", "--state", "delayed", "--yes")
     assert "2 delayed jobs in bull:mails will be removed" in removed.stderr

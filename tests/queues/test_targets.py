@@ -98,9 +98,9 @@ def test_write_commands_reach_master_of_each_queue(cluster, tmp_path):
     assert other.call("ZSCORE", "bull:{a}:completed", 2) == b"9"
     assert run_json("queues", "pause", "{a}", target_url)["changed"]
     assert run_json("queues", "resume", "{a}", target_url)["changed"]
-    assert run_json("queues", "retry", "{a}", target_url, "--yes")["jobs"] == 1
+    assert run_json("queues", "retry", "{a}", target_url, "--yes")["changed_jobs"] == 1
     removing = ("--state", "waiting", "--yes", "--export", str(tmp_path / "removed.jsonl"))
-    assert run_json("queues", "remove", "{a}", target_url, *removing)["jobs"] == 2
+    assert run_json("queues", "remove", "{a}", target_url, *removing)["changed_jobs"] == 2
     assert other.call("LLEN", "bull:{a}:wait") == 0
 
 

@@ -185,11 +185,11 @@ def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
     assert code == "usage.not_agreed"
     assert server.call("LLEN", "bull:mails:wait") == 0
     retried = run(tmp_path, "retry", "mails", *where, "--yes", "--target", url(server))
-    assert retried["jobs"] == server.call("LLEN", "bull:mails:wait") == 10
+    assert retried["changed_jobs"] == server.call("LLEN", "bull:mails:wait") == 10
     assert get_error_code(tmp_path, "remove", "mails", "--yes", "--target", url(server)) == "usage"
     reason = ("--reason", "NO 1")
     removed = run(tmp_path, "remove", "mails", *reason, "--yes", "--target", url(server))
-    assert removed["jobs"] == 50
+    assert removed["changed_jobs"] == 50
     assert len(read_saved_jobs(removed["export"], tmp_path)) == 50
     assert server.call("ZCARD", "bull:mails:failed") == 40
     for back in (50, 0):
@@ -279,7 +279,7 @@ def test_queue_of_bull_3_is_paused_and_its_jobs_are_retried(server, tmp_path):
     server.call("HSET", "bull:old:1", "opts", "{}", "timestamp", "1", "failedReason", "no")
     server.call("ZADD", "bull:old:failed", 1, "1")
     assert run(tmp_path, "pause", "old", "--target", url(server))["changed"]
-    assert run(tmp_path, "retry", "old", "--yes", "--target", url(server))["jobs"] == 1
+    assert run(tmp_path, "retry", "old", "--yes", "--target", url(server))["changed_jobs"] == 1
     assert server.call("LRANGE", "bull:old:paused", 0, -1) == (b"1",)
     assert run(tmp_path, "resume", "old", "--target", url(server))["changed"]
     assert server.call("LRANGE", "bull:old:wait", 0, -1) == (b"1",)

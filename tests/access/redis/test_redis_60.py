@@ -101,7 +101,7 @@ def test_no_script_uses_a_newer_command_or_option(redis_60, tmp_path):
     used = {(path.name, word.upper()) for path, tokens in iter_script_tokens() for word in tokens}
 
     assert {"LMOVE", "ZMSCORE"} <= newer
-    assert {("change.lua", "ZSCORE"), ("advice.py", "LPOS")} <= used
+    assert {("change.lua", "ZSCORE"), ("dragonfly.py", "EXISTS")} <= used
     assert {(file, word) for file, word in used if word in newer} == set()
 
 

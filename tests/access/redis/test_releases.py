@@ -176,7 +176,7 @@ def test_rejects_incompatible_data_before_the_prompt(write, why, tmp_path):
     request = RestoreRequest(store, Latest(), REDIS_88.server)
     with start_server(tmp_path / "target", server=REDIS_62.server) as target:
         with pytest.raises(TargetError) as exc_info:
-            restore_latest(request, url(target), lambda _plan: pytest.fail("it asked"))
+            restore_into(request, url(target), lambda _plan: pytest.fail("it asked"))
         assert why in exc_info.value.why
         assert target.call("DBSIZE") == 0
 

@@ -106,7 +106,7 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
     assert "30 jobs in orders" in finding.seen
     for command in advised_commands(finding.do):
         assert "--context prod" in command
-    assert "--all-queues" in advised_commands(finding.do)[0]
+    assert " --loss " in advised_commands(finding.do)[0]
 
     outdated = json.dumps(json.loads(output) | {"faults": None}).encode()
     assert "older version" in deployed.parse_status(outdated, advice).reason

@@ -53,13 +53,13 @@ def test_one_read_returns_many_tls_records(tmp_path):
     files = authority.certificate("server", LOOPBACK)
     with start_tls_server(tmp_path, authority, files, "--repl-diskless-sync", "no") as server:
         address = Address(LOOPBACK, server.port, tls=Tls(ca=authority.ca))
-        with ReplicationConnection(address, Event()) as conn, RedisConnection(address) as conn:
-            conn.send_psync("?", -1)
-            assert b"".join(conn.read_snapshot())
+        with ReplicationConnection(address, Event()) as replica, RedisConnection(address) as conn:
+            replica.send_psync("?", -1)
+            assert b"".join(replica.read_snapshot())
             wait_until(lambda: b"state=online" in conn.call("INFO"), "the link is online")
             for number in range(100):
                 conn.call("SET", "key", number)
-            assert conn.receive(10).count(b"key") >= 10
+            assert replica.receive(10).count(b"key") >= 10
 
 
 @pytest.mark.tier("embedded")

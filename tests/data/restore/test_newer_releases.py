@@ -182,7 +182,7 @@ def test_whole_restore_shows_keys_that_need_a_newer_server(tmp_path):
         assert twin.call("DBSIZE") == 0
         assert not (tmp_path / "folder").exists()
         request = RestoreRequest(store, Latest(), REDIS_88.server)
-        restore_latest(request, url(twin), lambda _plan: None)
+        restore_into(request, url(twin), lambda _plan: None)
         assert twin.call("ARGET", "rows", 0) == b"a"
 
 

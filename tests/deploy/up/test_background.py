@@ -40,7 +40,7 @@ def test_background_server_is_found_and_stopped(tmp_path):
         assert error_code(elsewhere) == "usage"
     finally:
         ended = sturdis("down", env=environ)
-    assert ended.stdout.splitlines()[0] == f"Stopped Redis at {entry['url']}"
+    assert ended.stdout.splitlines()[0] == f"Stopped Redis at {entry['target']}"
     assert sturdis("down", env=environ).stdout == "No local server is running\n"
 
 

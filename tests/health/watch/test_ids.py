@@ -22,7 +22,9 @@ def test_every_documented_id_is_known(page, section):
 
 
 def test_misspelled_id_gets_a_suggestion_and_a_pattern_none():
-    (warning,) = check_rule_ids(["worker.none:mails", "workers.*", "unseen.archive", "aof.off"])
+    (warning,) = check_rule_ids(
+        ["worker.none:mails", "workers.*", "unseen.archive", "persistence.appendonly"]
+    )
     assert (
         warning == '--ignore worker.none:mails matches no finding ID; did you mean "workers.none"?'
     )

@@ -119,14 +119,12 @@ class StreamSource:
 
         def search_since(since: AtTime | AtOffset, *, only: bool) -> SearchResult:
             path.unlink(missing_ok=True)
-            policy = request.options.policy
-            server = request.server
             undo_request = stream.UndoRequest(
                 store=request.store,
                 since=since,
                 queues=queues,
-                policy=policy,
-                server=server,
+                policy=request.options.policy,
+                server=request.server,
                 only=only,
                 db=db,
                 eviction=request.eviction,
@@ -136,11 +134,7 @@ class StreamSource:
                 again=request.options.again,
             )
             return stream.export_lost_jobs(
-                request=undo_request,
-                path=path,
-                on_progress=on_progress,
-                live=unarchived_server,
-                target=conn,
+                undo_request, path, on_progress=on_progress, live=unarchived_server, target=conn
             )
 
         result = None
