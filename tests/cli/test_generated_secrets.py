@@ -53,6 +53,12 @@ def assert_no_leak(output, context):
     assert "xj7" not in output.lower(), context
 
 
+@pytest.mark.parametrize("login", ["redis://", "redis://:", "rediss://app:", "postgres://app:"])
+@pytest.mark.parametrize("password", ["aB3/Zq7+Xj7", "42/Zq7&k=Xj7", "7#Zq7/Xj7"])
+def test_masks_passwords_that_look_like_a_port_or_a_path(login, password):
+    assert_no_leak(redact_urls(f"no reply from {login}{password}@db:6379"), password)
+
+
 def test_masks_generated_passwords_in_errors():
     rng = make_rng()
     for error in (generate_error(rng) for _ in range(5_000)):
@@ -68,7 +74,7 @@ def test_masks_generated_passwords_in_errors():
         ("no redis://cache:6379: ask ann@example.com", "no redis://cache ask *"),
         ('{"url":"mongodb://a:1,b:2/db","to":"a@b.c"}', '{"url":"mongodb://a","to":"*"}'),
         ("s3://bucket/ann@example.com is gone", "s3://bucket is gone"),
-        ("postgres://db:5432/shop?user=ann@example.com", "postgres://db"),
+        ("docker://registry:5000/app@sha256:ab", "docker://registry"),
         ("at file:///app/node_modules/@scope/a.js", "at file://"),
     ],
 )

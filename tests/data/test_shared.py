@@ -11,8 +11,18 @@ from tests.support.servers import LOOPBACK
 
 
 def test_orphan_with_a_fractional_delay_is_delayed():
-    fields = (b"1000", b"5000.25", None, None, None, None, b'{"delay":5000.25}', None, None)
-    state = infer_state_from_hash(fields, waits=False, has_priorities=False, is_bull=True)
+    fields = (
+        b"1000",
+        b"5000.25",
+        None,
+        None,
+        None,
+        None,
+        b'{"delay":5000.25,"timestamp":1000}',
+        None,
+        None,
+    )
+    state = infer_state_from_hash(fields, waits=False, has_priorities=False)
     assert state == (b"delayed", b"%d" % (6000.25 * 4096))
 
 

@@ -1,6 +1,7 @@
 """Lets a command that `--context` runs in a pod print commands and paths for the user's machine."""
 
 import json
+import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from itertools import pairwise
@@ -9,6 +10,7 @@ from sturdis.model.address import has_scheme
 
 CALLER_ENV_VAR = "STURDIS_CALLER"
 
+_DATABASE_URL_PATTERN = re.compile(r"rediss?://[^/]+/[1-9][0-9]*")
 _PLACEHOLDERS = ("STORE", "TARGET")
 _IMPLIED_OPTIONS = ("--archive", "--into", "--server", "--target")
 _LOCAL_OPTIONS = (("--into", "DIR"), ("--server", "PATH"))
@@ -35,6 +37,8 @@ class PodCaller:
         if verb == "archive run" or not set(_LOCAL_OPTIONS).isdisjoint(pairwise(args)):
             return args
         has_store = verb.partition(" ")[0] in ("archive", "restore")
+        if not has_store and args and _DATABASE_URL_PATTERN.fullmatch(args[0]):
+            return args  # `--context` cannot select a database, and must not reach another one
         kept: list[str] = []
         for index, (previous, arg) in enumerate(pairwise(("", *args))):
             is_implied = has_scheme(arg) or arg in (*self.implied, *_PLACEHOLDERS)

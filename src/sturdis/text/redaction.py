@@ -27,8 +27,8 @@ _NO_LOGIN_PATTERN = re.compile(
 )
 """Matches a host and port right after the scheme. A later @ then belongs to the path or query."""
 
-_LOGIN_PATTERN = re.compile(r'[^\s"/?#]*:(?:(?![?&]\w+=)[^\s"])*@')
-"""Matches USER:PASSWORD@ right after the scheme, but not an @ in a query parameter."""
+_LOGIN_PATTERN = re.compile(r'[^\s"/?#:]*:[^\s"]*@(?!sha256:)')
+_LONE_PASSWORD_PATTERN = re.compile(r'(?!/)[^\s"?]*@')
 
 _PASSWORD_OPTION = r"[?&,;]\w*(?:password|pass|pwd|auth)="  # noqa: S105  its name, not its value
 _PASSWORD_OPTION_PATTERN = re.compile(rf"({_PASSWORD_OPTION})[^\n]*?(?=$|\n|\s--)", re.IGNORECASE)
@@ -158,11 +158,14 @@ def _find_urls(
 
 
 def _has_no_login(start: re.Match[str]) -> bool:
-    # Only a web address has an @ in its path. In any other URL, it ends a password with a slash.
-    is_web_address = start[0].lower().startswith(("http", "ws"))
-    if not is_web_address and _LOGIN_PATTERN.match(start.string, start.end()):
+    # A password can look like a port and a path. Web addresses often have an @ in their path, so
+    # they get the benefit of the doubt.
+    rest = start.string, start.end()
+    if not start[0].lower().startswith(("http", "ws")) and _LOGIN_PATTERN.match(*rest):
         return False
-    return not start[0].endswith("://") or bool(_NO_LOGIN_PATTERN.match(start.string, start.end()))
+    if _is_redis_scheme(start[0]) and _LONE_PASSWORD_PATTERN.match(*rest):
+        return False
+    return not start[0].endswith("://") or bool(_NO_LOGIN_PATTERN.match(*rest))
 
 
 def _find_url_end(text: str, start: re.Match[str]) -> int:

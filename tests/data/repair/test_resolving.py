@@ -21,6 +21,7 @@ pytestmark = pytest.mark.pure
 
 BASE = b"bull:mails"
 DELAYED = {"delay": b"5000", "opts": b'{"delay":5000}'}
+BULL_DELAYED = DELAYED | {"opts": b'{"delay":5000,"timestamp":1000}'}
 UNKNOWN = InferredJobState(job_states.UNKNOWN_STATE)
 
 
@@ -203,9 +204,10 @@ def test_orphan_that_was_seen_active_becomes_active():
     ("fields", "options", "state"),
     [
         (DELAYED, {}, UNKNOWN),
-        (DELAYED, {"is_bull": True}, InferredJobState(b"delayed", b"%d" % (6000 << 12))),
-        (DELAYED | {"delay": b"7000"}, {"is_bull": True}, UNKNOWN),
-        (DELAYED, {"is_bull": True, "has_finished_children": True}, UNKNOWN),
+        (BULL_DELAYED, {"has_bullmq_keys": True}, UNKNOWN),
+        (BULL_DELAYED, {}, InferredJobState(b"delayed", b"%d" % (6000 << 12))),
+        (BULL_DELAYED | {"delay": b"7000"}, {}, UNKNOWN),
+        (BULL_DELAYED, {"has_finished_children": True}, UNKNOWN),
         ({}, {"is_rate_limited": True}, UNKNOWN),
         ({}, {"waits": True, "event": "waiting"}, UNKNOWN),
         ({"gid": b"7"}, {}, UNKNOWN),

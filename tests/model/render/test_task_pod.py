@@ -120,6 +120,7 @@ def called_from_outside():
         ("archive run", f"{TARGET} {STORE}", None),
         ("doctor", f"{TARGET} --archive {STORE}", ""),
         ("queues resume", f"{TARGET} STORE", "STORE"),
+        ("queues retry", "redis://redis:6379/2 mails 5", None),
         ("cli", f"{TARGET} get redis://key", "get redis://key"),
         ("up", f"--archive {STORE}", None),
     ],

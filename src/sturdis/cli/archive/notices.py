@@ -122,7 +122,7 @@ def _format_requests(requests: "StorageRequestCounts") -> str:
 
 
 def _format_with_reason(what: str, why: str) -> str:
-    """Return a log entry that is never wrapped, because `apply` of older releases parses it."""
+    """Return a log entry with its reason on a line of its own."""
     return f"{what}\n  Reason: " + why.replace("\n", "\n    ")
 
 

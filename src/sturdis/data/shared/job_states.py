@@ -221,7 +221,7 @@ def infer_state_from_hash(
     event: str = "",
     has_finished_children: bool = False,
     is_rate_limited: bool = False,
-    is_bull: bool = False,
+    has_bullmq_keys: bool = False,
 ) -> InferredJobState:
     """Return the state in which an orphaned job was observed, or `UNKNOWN_STATE`.
 
@@ -235,7 +235,7 @@ def infer_state_from_hash(
         event: The job's entry in `events.read_last_states`, if it has one.
         has_finished_children: Whether a child has reported to it, and so may have released it.
         is_rate_limited: Whether Bull's rate limiter has delayed it.
-        is_bull: Whether the queue is Bull's, which cannot restart a job's delay.
+        has_bullmq_keys: Whether the queue still has a key that only BullMQ writes.
     """
     timestamp, raw_delay, priority, started, finished, result, options, errors, group = fields
     if finished and JobFields(timestamp, started, finished).is_finished:
@@ -259,7 +259,10 @@ def infer_state_from_hash(
             return InferredJobState(b"prioritized", b"%d" % (rank * 2**32))
         return _LIST_JOB_STATES[b"wait"]
     # BullMQ's `changeDelay` leaves the hash unchanged if it is given the same delay again.
-    is_original = is_bull and delay == parse_number(identity.parse_options(options).get("delay"))
+    # Bull cannot restart a delay, and always copies the timestamp into the options.
+    stored = identity.parse_options(options)
+    is_bull = not has_bullmq_keys and "timestamp" in stored
+    is_original = is_bull and delay == parse_number(stored.get("delay"))
     if is_untouched and is_original and not (waits or has_finished_children or errors):
         return _build_delayed_state(parse_number(timestamp) + delay)
     return _UNKNOWN_JOB_STATE

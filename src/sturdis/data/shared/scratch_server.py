@@ -173,7 +173,7 @@ def _infer_orphan_states(
             event=last_states.get(job, ""),
             has_finished_children=as_int(finished) > 0,
             is_rate_limited=is_limited == 1,
-            is_bull=bullmq_key_count == 0,
+            has_bullmq_keys=as_int(bullmq_key_count) > 0,
         )
         yield job, state
 
