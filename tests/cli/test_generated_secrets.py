@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.model.bullmq.signature import compute_signature
-from sturdis.text.redaction import redact_urls
+from sturdis.text.redaction import redact_stored_value, redact_urls
 from tests.support.backup_sites import StreamEnv
 from tests.support.running import extract_commands, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
@@ -63,6 +63,10 @@ def test_masks_generated_passwords_in_errors():
     rng = make_rng()
     for error in (generate_error(rng) for _ in range(5_000)):
         assert_no_leak(redact_urls(error), error)
+        escaped = error.replace("/", "\\/")
+        assert_no_leak(redact_urls(escaped), escaped)
+        stack = redact_stored_value(json.dumps([escaped]).encode())
+        assert_no_leak(json.loads(stack)[0], escaped)
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,8 @@ _BARE_CREDENTIAL_PATTERN = re.compile(
     r"""(?<![^\s'"(=])(?!\S*:[/\\]|\S*…@)[^\s'"(]\S*@(?=[\w.-]+:[0-9]+\b|localhost|\[|[0-9.]{7})"""
 )
 
+_ESCAPED_SLASH_PATTERN = re.compile(r"(?<!\\)\\+/")
+
 _JSON_STRING_PATTERN = re.compile(r'"(?:[^"\\]|\\.)*+"|[^"]+', re.DOTALL)
 """Matches a JSON string, or the text between two."""
 
@@ -63,6 +65,9 @@ def redact_urls(text: str) -> str:
 
     Unlike `redact_passwords`, this changes neither a URL without a login nor the text around URLs.
     """
+    if "\\/" in text:  # PHP escapes the slashes in JSON
+        unescaped = _ESCAPED_SLASH_PATTERN.sub("/", text)
+        return text if (redacted := redact_urls(unescaped)) == unescaped else redacted
     if "://" not in text:
         return text
     if '","' in text:  # a URL in JSON ends with its string
@@ -79,7 +84,7 @@ def redact_urls(text: str) -> str:
 
 def redact_stored_value(value: bytes) -> bytes:
     """Apply `redact_urls` to a value from Redis. JSON stays valid."""
-    if b"://" not in value:
+    if b"://" not in value and b"\\/" not in value:
         return value
     text = value.decode(errors="surrogateescape")
     if text.startswith(('["', '{"')):

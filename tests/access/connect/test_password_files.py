@@ -21,9 +21,8 @@ def test_byte_order_mark_and_blank_lines_are_not_part_of_the_password(tmp_path, 
 def test_rejects_other_encodings_without_showing_the_password(tmp_path, encoding):
     with pytest.raises(AccessError, match=r"from '.*password'") as exc_info:
         read(tmp_path, "hunter22\r\n".encode(encoding))
-    assert exc_info.value.why == (
-        "it contains NUL bytes, as UTF-16 and binary files do; save the file as UTF-8"
-    )
+    assert exc_info.value.why == "it contains NUL bytes, as UTF-16 and binary files do"
+    assert exc_info.value.do == "save the file as UTF-8"
 
 
 def test_keeps_spaces_and_binary_bytes_in_password(tmp_path):

@@ -130,7 +130,7 @@ def read(path: Path) -> dict[str, str]:
             # Like Node, accept invalid bytes, which are usually in a comment.
             text = decoding.read_text(file, errors="replace")
     except (OSError, decoding.EncodingError) as error:
-        advice = "pass the server's address, such as redis://localhost:6379"
+        advice = "fix the file, or pass the server's address, such as redis://localhost:6379"
         raise AccessError(
             "access.unreadable",
             f"cannot read {path}",

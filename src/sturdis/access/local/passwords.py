@@ -49,7 +49,7 @@ def read_password(path: str) -> PasswordFile:
             return PasswordFile(getpass.getpass("Password: "), readable_by_all=False)
         return _parse(path, sys.stdin.buffer)
     except decoding.EncodingError as error:
-        raise _unreadable_password_error(path, f"{error}; {decoding.ENCODING_ADVICE}") from error
+        raise _unreadable_password_error(path, str(error), decoding.ENCODING_ADVICE) from error
     except (OSError, EOFError) as error:
         raise _unreadable_password_error(
             path, getattr(error, "strerror", None) or "no password was entered"
@@ -110,12 +110,15 @@ def _is_world_readable(file: BinaryIO) -> bool:
     return system.IS_POSIX and stat.S_ISREG(mode) and bool(mode & stat.S_IROTH)
 
 
-def _unreadable_password_error(path: str, why: str) -> AccessError:
+def _unreadable_password_error(path: str, why: str, do: str = "") -> AccessError:
+    advice = (
+        "pipe the password to standard input, or remove --password-file and set REDISCLI_AUTH"
+        if path == STDIN_PATH
+        else "pass a file that contains only the password, and that only you can read"
+    )
     return AccessError(
         "access.unreadable",
         f"cannot read a password from {path!r}",
         why=why,
-        do="pipe the password to standard input, or remove --password-file and set REDISCLI_AUTH"
-        if path == "-"
-        else "pass a file that contains only the password, and that only you can read",
+        do=do or advice,
     )

@@ -9,7 +9,6 @@ import click
 from click.core import ParameterSource
 
 from sturdis.access import debug_log
-from sturdis.cli.shared.rerun import get_long_name
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -67,6 +66,8 @@ def start() -> None:
 
 def log_command(ctx: click.Context) -> None:
     """Log a command and its option names, omitting values as they may be sensitive."""
+    from sturdis.cli.shared.rerun import get_long_name
+
     if not logger.is_enabled:
         return
     option_names = [

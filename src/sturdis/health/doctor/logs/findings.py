@@ -457,7 +457,7 @@ def _report_unreadable_logs(scan: LogScan) -> Iterator[Unavailable]:
         yield Unavailable(reason, ("logs.empty",))
     if names := [log.name for log in scan.logs if log.has_binary]:
         reason = (
-            f"all or part of {format_list(names, 3)} is not text. Unpack it, or export it as text"
+            f"all or part of {format_list(names, 3)} is not text. Unpack it, or save it as UTF-8"
         )
         yield Unavailable(reason, ("logs.binary",))
     if names := [log.name for log in scan.logs if log.is_unconverted]:
