@@ -30,19 +30,26 @@ STEADY_CHECKS = 7
 
 CHECK_SCRIPT = """
 import gc, pathlib, sys, time
-from sturdis.__main__ import FEW_COLLECTIONS
+from sturdis.__main__ import {threshold}
 from sturdis.health.watch import run
 from sturdis.model.target import TargetRequest
 source, url, state = sys.argv[1:]
 assert run.__file__.startswith(source), run.__file__
-gc.set_threshold(FEW_COLLECTIONS)
-with run.Watcher(TargetRequest(url), None, run.Settings(state=pathlib.Path(state))) as watcher:
+gc.set_threshold({threshold})
+with run.Watcher(TargetRequest(url), None, run.{settings}(state=pathlib.Path(state))) as watcher:
     for _line in sys.stdin:
         started_at = time.process_time()
-        view = watcher.round()
+        view = watcher.{check}()
         print(1000 * (time.process_time() - started_at), len(view.queues), flush=True)
 """
-"""Prints the CPU ms and the queue count of each check, using names that both versions have."""
+"""Prints the CPU ms and the queue count of each check."""
+
+BASELINE_SCRIPT = CHECK_SCRIPT.format(
+    threshold="FEW_COLLECTIONS", settings="Settings", check="round"
+)
+CURRENT_SCRIPT = CHECK_SCRIPT.format(
+    threshold="GC_THRESHOLD", settings="WatchSettings", check="run_check"
+)
 
 
 def cpu(path: str, runs: int = RUNS) -> bool:
@@ -53,8 +60,8 @@ def cpu(path: str, runs: int = RUNS) -> bool:
         baseline = _extract_baseline(Path(folder))
         for _run in range(runs):
             with (
-                _start_watcher(path, baseline) as check_old,
-                _start_watcher(path, ROOT / "src") as check_new,
+                _start_watcher(path, baseline, BASELINE_SCRIPT) as check_old,
+                _start_watcher(path, ROOT / "src", CURRENT_SCRIPT) as check_new,
             ):
                 # The versions take turns, because the machine's speed varies over time.
                 pairs = [(check_old(), check_new()) for _ in range(WARM_UP_CHECKS + STEADY_CHECKS)]
@@ -78,7 +85,7 @@ def _extract_baseline(folder: Path) -> Path:
 
 
 @contextmanager
-def _start_watcher(path: str, source: Path) -> Iterator[Callable[[], float]]:
+def _start_watcher(path: str, source: Path, script: str) -> Iterator[Callable[[], float]]:
     """Watch a new server, and yield a function that runs a check and returns its CPU ms."""
     with bare.run_server(path) as server, RedisConnection(server.address) as conn:
         for number in range(QUEUES):
@@ -86,7 +93,7 @@ def _start_watcher(path: str, source: Path) -> Iterator[Callable[[], float]]:
             create_queue(conn, f"q{number}", JOBS_PER_QUEUE)
         args = map(str, (source, server.address, server.folder / "state"))
         with subprocess.Popen(
-            [sys.executable, "-W", "ignore::DeprecationWarning", "-c", CHECK_SCRIPT, *args],
+            [sys.executable, "-W", "ignore::DeprecationWarning", "-c", script, *args],
             env={**os.environ, "PYTHONPATH": str(source)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

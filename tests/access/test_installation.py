@@ -43,9 +43,10 @@ def test_each_installer_is_recognized_by_its_directory(place, mark, command, ins
     (record / "direct_url.json").write_text(json.dumps(origin))
     (backup_env / "paths.pth").write_text("\n".join(sys.path))
     script = (
-        "from sturdis.access.installation import *; print(command()); print(install_beside('cel'))"
+        "from sturdis.access.installation import build_install_command, get_launch_command;"
+        "print(get_launch_command()); print(build_install_command('cel'));"
+        "print(build_install_command('cel', '3.14'))"
     )
-    script += "; print(install_beside('cel', '3.14'))"
     output = subprocess.check_output(
         [prefix / "bin/python", "-c", script], text=True, env=make_environ()
     )

@@ -101,7 +101,9 @@ def assert_saves_first(do, export, restore, safe=None):
 @pytest.mark.parametrize("key", ["", *providers.PROVIDERS_BY_KEY])
 def test_checks_and_findings_save_the_jobs_first(key):
     provider = providers.PROVIDERS_BY_KEY.get(key)
-    safe = provider.upgrade_advice if provider and provider.resizing_keeps_data else None
+    safe = (
+        render_steps(provider.upgrade_step) if provider and provider.resizing_keeps_data else None
+    )
     advice = set()
     for facts in iter_unhealthy_servers(provider):
         results = checks.check(Spec(), facts).findings

@@ -16,7 +16,6 @@ from sturdis.model.steps import (
     Steps,
     collect_steps,
     make_step,
-    render_steps,
 )
 
 MAXMEMORY_ENV_VAR = "STURDIS_MAXMEMORY"
@@ -78,11 +77,6 @@ class RedisProvider:
             f"upgrade to a larger plan or node at {self.name}",
             may_lose_data=not self.resizing_keeps_data,
         )
-
-    @property
-    def upgrade_advice(self) -> str:
-        """`upgrade_step` as text."""
-        return render_steps(self.upgrade_step)
 
 
 _ADMIN_COMMANDS = ("bgrewriteaof", "bgsave", "config", "replicaof", "save", "shutdown")

@@ -83,13 +83,9 @@ def iter_unusual_facts(
         )
 
 
-def iter_queue_facts(
-    queue: QueueSamples, *, has_finding: bool = False, is_failing: bool = False
-) -> Iterator[tuple[str, bool]]:
+def iter_queue_facts(queue: QueueSamples) -> Iterator[tuple[str, bool]]:
     """Yield (observation, is_unusual) pairs for a queue."""
-    for _kind, fact, is_unusual in _iter_facts_by_kind(
-        queue, has_finding=has_finding, is_failing=is_failing
-    ):
+    for _kind, fact, is_unusual in _iter_facts_by_kind(queue, has_finding=False, is_failing=False):
         yield fact, is_unusual
 
 

@@ -26,14 +26,10 @@ class ReplicaSelector:
 
     Args:
         find_master: Returns the current master, with the group's shared credentials.
-        only_if_counted: Use the master unless it sets `min-replicas-to-write`.
     """
 
-    def __init__(
-        self, find_master: Callable[[], Address], *, only_if_counted: bool = False
-    ) -> None:
+    def __init__(self, find_master: Callable[[], Address]) -> None:
         self._find_master = find_master
-        self._only_if_counted = only_if_counted
         self._chosen: Address | None = None
 
     def __call__(self) -> Address:
@@ -44,8 +40,6 @@ class ReplicaSelector:
         """
         master = self._find_master()
         info = _read_replication_info(master)
-        if self._only_if_counted and "min_slaves_good_slaves" not in info:
-            return master
         self._chosen = _find_replica(info, master, self._chosen)
         if self._chosen is None:
             raise _no_replica_error(master)
