@@ -110,11 +110,11 @@ def test_release_build_is_reproducible(clone, tmp_path):
 
 
 @pytest.mark.slow
-def test_wheel_has_the_pypi_description_and_the_type_stubs(clone):
+def test_wheel_has_the_pypi_description_and_is_typed(clone):
     with zipfile.ZipFile(*clone.glob("dist/*.whl")) as wheel:
         (metadata,) = (name for name in wheel.namelist() if name.endswith("/METADATA"))
         assert build_description(clone) in wheel.read(metadata).decode()
-        assert "sturdis-stubs/py.typed" in wheel.namelist()
+        assert "sturdis/py.typed" in wheel.namelist()
 
 
 @pytest.mark.slow

@@ -62,9 +62,9 @@ LIBRARY_FILES = (
     "model/bullmq/connection.py",
     "model/commands.py",
     "model/formats.py",
+    "model/pod_caller.py",
     "text/__init__.py",
     "text/invocation.py",
-    "text/redaction.py",
 )
 """Modules imported by the Python load generator, whose image may not include Sturdis."""
 
