@@ -20,7 +20,8 @@ LOGIN_FORMS = (
     "redis://:{}@db:6379/0", "rediss://app:{}@db", "smtps://shop@example.com:{}@smtp.example",
     "postgresql+psycopg2://app:{}@db:5432/shop?sslmode=require", "s3://key:{}@bucket/a",
     "https://proxy.example/?to=amqp://guest:{}@mq", "mongodb://app:{}@a:1,b:2/shop",
-    "redis://db:6379?password={}", "jdbc:mysql://db/shop?user=app&password={}&ssl=true",
+    "https://app:{}@api.example/v1", "redis://db:6379?password={}",
+    "jdbc:mysql://db/shop?user=app&password={}&ssl=true",
 )  # fmt: skip
 
 TOKEN_FORMS = ("https://{}@git.example/a.git", "redis://{}@db")
@@ -53,7 +54,9 @@ def assert_no_leak(output, context):
     assert "xj7" not in output.lower(), context
 
 
-@pytest.mark.parametrize("login", ["redis://", "redis://:", "rediss://app:", "postgres://app:"])
+@pytest.mark.parametrize(
+    "login", ["redis://", "redis://:", "rediss://app:", "postgres://app:", "https://app:"]
+)
 @pytest.mark.parametrize("password", ["aB3/Zq7+Xj7", "42/Zq7&k=Xj7", "7#Zq7/Xj7"])
 def test_masks_passwords_that_look_like_a_port_or_a_path(login, password):
     assert_no_leak(redact_urls(f"no reply from {login}{password}@db:6379"), password)

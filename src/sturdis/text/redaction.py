@@ -27,7 +27,7 @@ _NO_LOGIN_PATTERN = re.compile(
 )
 """Matches a host and port right after the scheme. A later @ then belongs to the path or query."""
 
-_LOGIN_PATTERN = re.compile(r'[^\s"/?#:]*:[^\s"]*@(?!sha256:)')
+_LOGIN_PATTERN = re.compile(r'(?!\[)[^\s"/?#:]*:[^\s"]*@(?!sha256:)')
 _LONE_PASSWORD_PATTERN = re.compile(r'(?!/)[^\s"?]*@')
 
 _PASSWORD_OPTION = r"[?&,;]\w*(?:password|pass|pwd|auth)="  # noqa: S105  its name, not its value
@@ -163,10 +163,9 @@ def _find_urls(
 
 
 def _has_no_login(start: re.Match[str]) -> bool:
-    # A password can look like a port and a path. Web addresses often have an @ in their path, so
-    # they get the benefit of the doubt.
+    # A password can look like a port and a path, so an @ after a port is taken for a login's end.
     rest = start.string, start.end()
-    if not start[0].lower().startswith(("http", "ws")) and _LOGIN_PATTERN.match(*rest):
+    if _LOGIN_PATTERN.match(*rest):
         return False
     if _is_redis_scheme(start[0]) and _LONE_PASSWORD_PATTERN.match(*rest):
         return False

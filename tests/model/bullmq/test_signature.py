@@ -113,7 +113,11 @@ def test_headline_masks_passwords_in_urls(password):
 
 @pytest.mark.parametrize(
     "url",
-    ["http://api:8080/users/ann@example.com", "http://[::1]:80/@scope", '"http://a:80","b/c@d"'],
+    ["http://api/users/ann@example.com", "http://[::1]:80/@scope", '"http://a:80","b/c@d"'],
 )
-def test_headline_keeps_an_at_sign_after_a_port(url):
+def test_headline_keeps_an_at_sign_that_cannot_end_a_login(url):
     assert extract_headline(url) == url
+
+
+def test_headline_masks_a_port_and_a_path_that_could_be_a_password():
+    assert extract_headline("http://app:8080/a/b@example.com") == "http://app:***@example.com"
