@@ -68,7 +68,7 @@ class _LogReader:
         chains = segments.load_chains(self._store)
         first = max(0, sum(chain.started_ms < scope.since_ms for chain in chains) - 1)
         self._chains = [chain for chain in chains[first:] if chain.started_ms <= scope.until_ms]
-        self._done = 0
+        self._completed = 0
         self._total = sum(
             stored.count for chain in self._chains for stored in scope.narrow(chain).segments
         )
@@ -79,9 +79,9 @@ class _LogReader:
     def iter_segments(self, chain: Chain) -> Iterator[StreamSegment]:
         scope = self._scope
         for segment in segments.read_segments(self._store, chain, scope.narrow(chain).segments):
-            self._done += 1
+            self._completed += 1
             if scope.on_progress:
-                scope.on_progress(self._done, self._total)
+                scope.on_progress(self._completed, self._total)
             if scope.contains(segment.head.time_ms):
                 yield segment
 
