@@ -235,8 +235,7 @@ def execute(
     Skipped jobs are added to `stayed`, along with the reason.
 
     Raises:
-        SturdisError: Propagated from `require_known_version` or
-            `change_selected_jobs`.
+        SturdisError: Propagated from `require_known_version` or `JobChanger`.
     """
     require_known_version(conn, wanted)
     total = 0

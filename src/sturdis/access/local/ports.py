@@ -56,6 +56,7 @@ class _Connection(contextlib.AbstractContextManager["_Connection"]):
 
         # A server at maxclients may already have replied and closed the connection.
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+            # The stub of `pack_command` rejects a tuple of variable length.
             self._socket.sendall(hiredis.pack_command(words))  # type: ignore[arg-type]
         size = 0
         # Any program may be listening. hiredis raises the last two for a huge array and a bad map.

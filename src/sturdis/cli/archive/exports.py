@@ -48,10 +48,10 @@ def run(
     adopt: bool,
     maintenance: MaintenancePolicy | None,
     metrics: tuple[str, int] | None,
-    full_every: float | None = None,
-    beat: HeartbeatSender | None = None,
-    listener: Callable[[object], None] = lambda _notice: None,
-    stop: threading.Event | None = None,
+    full_every: float | None,
+    beat: HeartbeatSender | None,
+    listener: Callable[[object], None],
+    stop: threading.Event,
     **options: Any,
 ) -> None:
     """Back up a server in export mode until a stop signal is received.
@@ -61,7 +61,6 @@ def run(
     """
     store = open_store(address)
     server = at_address(target, reads_only=True)
-    stop = stop or threading.Event()
     show = _make_export_printer(output)
 
     def notify(notice: Notice) -> None:

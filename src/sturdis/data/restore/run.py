@@ -185,7 +185,8 @@ class RestoreDestination(Struct, frozen=True):
 def check_destination(target: TargetRequest) -> RestoreDestination:
     """Check that a server is empty and has no clients.
 
-    Raises the same errors as `restore_into`.
+    Raises:
+        TargetError: `target.in_use`, `target.refused`, or the server is unreachable.
     """
     connected = at_address(target, redis_url=True)
     connected.require_one_server("restore", "restore into a single server, or pass --into DIR")

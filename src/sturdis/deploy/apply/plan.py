@@ -158,7 +158,7 @@ def plan_initial_steps(
     Args:
         spec: The deployment config.
         objects: The rendered manifests, in apply order.
-        facts: The cluster state, which has passed `preflight.run_preflight_checks`.
+        facts: The cluster state, which has passed the checks in `preflight`.
         adopt: Whether to take over objects not created by Sturdis.
     """
     label = plan_label_step(spec, facts)

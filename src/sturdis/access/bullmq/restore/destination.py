@@ -91,7 +91,10 @@ class RestoreEntry(Struct, frozen=True):
 
     @property
     def mark(self) -> bytes:
-        """`SavedJob.mark`, plus the file ID for full exports since a job can be lost twice."""
+        """The `ID@TIMESTAMP` field that marks the job as restored. Empty for finished jobs.
+
+        For a full export it also has the file's ID, since a job can be lost twice.
+        """
         return to_bytes(self._format_mark())
 
     def _format_mark(self) -> str:
