@@ -3,7 +3,7 @@
 Prints each measurement with its limit, and exits with 1 if any limit is exceeded. Runs are
 interleaved, so that machine load affects both sides equally. Use `make bench ARGS=startup` to run a
 single benchmark, or `ARGS=quick` for a selection that takes under ten minutes. Only `libraries`,
-`live`, `rollback` and `takeover` take options: `make bench ARGS="live --help"`.
+`live`, `rollback`, `sequences` and `takeover` take options: `make bench ARGS="live --help"`.
 """
 
 import os
@@ -32,6 +32,7 @@ from bench import (
     rollback,
     scan,
     scrape,
+    sequences,
     startup,
     takeover,
     throughput,
@@ -53,6 +54,7 @@ BENCHES: Mapping[str, Callable[..., bool]] = {
     "auto-restore": auto_restore.run,
     "live": live.run,
     "rollback": rollback.run,
+    "sequences": sequences.run,
     "encryption": encryption.run,
     "queues": queues.run,
     "libraries": libraries.run,
@@ -75,6 +77,7 @@ def main(names: list[str]) -> int:
         "libraries",
         "live",
         "rollback",
+        "sequences",
         "takeover",
     }:
         return 0 if BENCHES[names[0]](*names[1:]) else 1

@@ -10,6 +10,8 @@ from tests import tiers
 from tests.data.restore.live.ledger import IDLE_QUEUE, PAUSED_QUEUE, StoredJob
 from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
+SCRIPT = Path(__file__).with_suffix(".mjs")
+
 QUEUES = ("emails", "invoices", "albums", "photos", "syncs")
 """The busy queues."""
 
@@ -53,9 +55,8 @@ class Application:
 
 
 @contextmanager
-def run_application(port, seed, directory, library):
+def run_application(port, seed, directory, library, script=SCRIPT):
     ledger = directory / "ledger.jsonl"
-    script = Path(__file__).with_suffix(".mjs")
     command = [tiers.program("node"), script, str(port), str(seed), ledger, library]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with (

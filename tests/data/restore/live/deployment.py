@@ -104,6 +104,16 @@ class Deployment:
         """Return whether the backup process has logged its first snapshot or export."""
         return any(map(self.backup_events, FIRST_BACKUP_EVENTS))
 
+    def start_command(self, *arguments):
+        """Start a command in the background. Its output goes to the transcript."""
+        self.note(f"$ sturdis {' '.join(arguments)}")
+        with (self.directory / "transcript.log").open("ab") as log:
+            process = preloaded.Process(
+                arguments, stdout=log, stderr=log, env=self._environment, cwd=self.directory
+            )
+        self._stack.callback(process.kill)
+        return process
+
     def sturdis(self, *arguments):
         self.note(f"$ sturdis {' '.join(arguments)}")
         result = sturdis(*arguments, "--json", env=self._environment, cwd=self.directory)
