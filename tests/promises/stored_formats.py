@@ -101,7 +101,7 @@ FORMATS = {
     ),
     # Backups in export mode
     "backup-exports": Format(
-        "data.archive.exports.inventory data.archive.exports.ledger.bulk_deletions"
+        "data.archive.exports.inventory data.archive.exports.review.recording"
         " data.archive.exports.records data.archive.exports.storage",
         "data.archive.exports.records:ExportRecord",
         written=written_shapes.export_object_names,
@@ -216,7 +216,8 @@ NOT_STORED = {
         cli.protect.backup_child
         data.restore.maintenance drill.load.process health.verify.write_tests queues.board""",
     "only in memory, or deleted before the command exits": """
-        access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract
+        access.bullmq.spill data.archive.exports.review.period data.ledger.lines
+        data.archive.stores.contract
         data.archive.stores.caching_store data.archive.stores.store
         data.archive.stream.loss.job_inventory data.archive.stream.writer.resync_gate
         data.archive.stream.loss.expiries data.restore.transfer health.doctor.logs.consoles

@@ -149,7 +149,7 @@ def test_reads_markers_of_restores(stored):
         )
         history.require_readable(conn, MAILS)
         (obliterated,) = (name.partition("@")[2] for name in markers if "obliterate@" in name)
-        assert history.has_obliterate(conn, MAILS, obliterated)
+        assert history.has_obliterate(history.read_all(conn, MAILS), obliterated)
         for kind in ("after ", "renamed ", "ann@"):
             name = next(name for name in markers if name.startswith(kind))
             read = history.read_restore_markers(conn, MAILS, name.rpartition("@")[2])

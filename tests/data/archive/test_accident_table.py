@@ -113,8 +113,6 @@ def test_only_unfinished_jobs_are_lost(backup_env, accident, has_unfinished, los
     backup_env.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
     saved = backup_env.save()
     is_restart = accident in ("rollback", "empty restart")
-    if accident == "deleted list" and isinstance(backup_env, JournalEnv):
-        lost = 0  # unlike the stream, an export can tell it from an eviction
     with backup_env.backed_up():
         backup_env.app(
             add_finished_jobs("mails") + (add_unfinished_jobs("mails") if has_unfinished else "")

@@ -10,7 +10,7 @@ from sturdis.data.archive.exports.journal.segments import (
     JournalSegment,
     SegmentHeader,
 )
-from sturdis.data.archive.exports.ledger.lookahead import compact_segments
+from sturdis.data.archive.exports.review.lookahead import compact_segments
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.restore.queues import offer, selection
 from sturdis.data.restore.queues.selection import DeletionCandidate

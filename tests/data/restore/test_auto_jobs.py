@@ -6,10 +6,8 @@ import pytest
 
 from sturdis.access.bullmq.export_format import JobLine, QueueLine, SchedulerLine
 from sturdis.access.bullmq.restore.conflicts import get_job_key
-from sturdis.data.archive.exports.ledger import identity
-from sturdis.data.archive.rollbacks import PreRestartJob, find_cutoff
+from sturdis.data.ledger.rollbacks import PreRestartJob, find_cutoff
 from sturdis.data.restore.auto.jobs import RerunRisk, select_withheld
-from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
 
 pytestmark = pytest.mark.pure
@@ -95,10 +93,3 @@ def test_cutoff_time_never_misclassifies_job_near_snapshot(seed):
             side = cutoff.locate(job.number, job.timestamp)
             assert side != ("lost" if position <= saved_counter else "kept")
             assert side == "lost" or job.number <= counter
-
-
-def test_bull_events_after_empty_restart_do_not_match_older_jobs():
-    job = build_job("running", "17", "waiting")
-    completion = JobChange("17", f"{UNTIL_MS}-0", "completed")
-    assert identity.is_different_job(completion, job, identity.ServerRestart(1, is_empty=True))
-    assert not identity.is_different_job(completion, job, identity.ServerRestart(1))

@@ -123,6 +123,8 @@ class QueueLine(QueueRecord, kw_only=True):
     last_id: NonNegativeInt
     must_pause: bool = False
     """Whether the paused state was lost, so a restore must pause the queue even if in use."""
+    is_obliterate_pause: bool = False
+    """In a bulk deletion file, whether the pause may only be the first step of an obliterate."""
 
 
 class SchedulerLine(QueueRecord, kw_only=True):
@@ -177,6 +179,8 @@ class JobLine(QueueRecord, kw_only=True):
     """In a bulk deletion file, whether the job may have survived a rollback and run unrecorded."""
     was_restored: bool = False
     """In a bulk deletion file, whether the job had been restored, and may have run since."""
+    restored_ms: NonNegativeInt = 0
+    """In a bulk deletion file, the time of the job's last restore before that deletion."""
     was_orphaned: bool = False
     """In a bulk deletion file, whether the job kept its hash, and lost only its place."""
     waited_ms: NonNegativeInt = 0

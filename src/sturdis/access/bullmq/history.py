@@ -1,8 +1,9 @@
 """Reads `sturdis:removed`, a queue's record of removed and restored jobs."""
 
-import math
-from collections.abc import Iterable
-from typing import Literal
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Literal, NamedTuple
 
 from sturdis.access.bullmq import reader
 from sturdis.access.redis import keyspace
@@ -10,7 +11,8 @@ from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.requeue_marks import RequeueMark, parse_requeue_marks
-from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Reply, as_int
 
 HISTORY_KEY = "sturdis:removed"
 """Key suffix of the hash written by `queue.lua`. Its `format` field holds the version."""
@@ -21,7 +23,81 @@ OUTDATED_FILE = "outdated"
 HISTORY_TTL_SECONDS = 30 * 86_400
 """Must match the expiry in `queue.lua`."""
 
+LAST_BATCH_FIELD = "last batch"
+
+RESTORE_EVENT = "sturdis-restore"
+"""The event that a restore publishes. BullMQ's `QueueEvents` has no listener for it."""
+
 RestoreStage = Literal["begun", "ended"]
+
+_BATCH_FIELD = re.compile(rb"batch (\d+)@(.+)")
+
+
+class RestoredBatch(NamedTuple):
+    """The record that jobs.lua writes along with a batch of jobs."""
+
+    time_ms: int
+    """Later than that of the queue's previous batch."""
+    file: str
+    event: str
+    """The queue's last event, or an empty string if it had none."""
+    counter: int
+    jobs: list[tuple[bytes, bytes, str]]
+    """The ID, the timestamp and the state of each job, as it was written."""
+
+
+def parse_batches(fields: Mapping[bytes, bytes]) -> list[RestoredBatch]:
+    """Return the batches among the fields of a queue's record."""
+    batches = []
+    for name, value in fields.items():
+        if value.startswith(b"[") and (match := _BATCH_FIELD.fullmatch(name)):
+            event, counter, *values = json.loads(to_text(value))
+            ids, timestamps = (map(to_bytes, values[start::3]) for start in (0, 1))
+            jobs = [*zip(ids, timestamps, values[2::3], strict=True)]
+            batches.append(
+                RestoredBatch(
+                    int(match[1]), to_text(match[2]), event, as_int(to_bytes(counter)), jobs
+                )
+            )
+    return batches
+
+
+def read_all(conn: RedisConnection, queue: Queue) -> dict[bytes, bytes]:
+    """Return all fields of a queue's record. Raises like `read_restore_markers`."""
+    return {to_bytes(name): to_bytes(value) for name, value in _read_fields(conn, queue)}
+
+
+def filter_markers(fields: Mapping[bytes, bytes], file: str) -> Iterator[tuple[bytes, bytes]]:
+    """Return the markers of one file, and the tokens of merges, which belong to none."""
+    suffix = b"@" + to_bytes(file)
+    return (pair for pair in fields.items() if pair[0].endswith(suffix) or b"@" not in pair[0])
+
+
+def record_deletion(conn: RedisConnection, queue: Queue, file: str, time_ms: int) -> None:
+    """Record that a restore has found a file's jobs deleted. Errors are ignored."""
+    with keyspace.using_database(conn, queue.db):
+        _write_field(conn, queue, f"deletion {time_ms}@{file}", "found")
+
+
+def parse_deletions(fields: Mapping[bytes, bytes], file: str) -> list[int]:
+    """Return the times at which `record_deletion` was called for a file."""
+    names = (name for name, value in filter_markers(fields, file) if value == b"found")
+    return [as_int(name.removeprefix(b"deletion ").partition(b"@")[0]) for name in names]
+
+
+def has_obliterate(fields: Mapping[bytes, bytes], file: str) -> bool:
+    """Return whether 0.7.0 has recorded that an obliterate followed a restore."""
+    return to_bytes(f"obliterate@{file}") in fields
+
+
+def publish_restore(conn: RedisConnection, queue: Queue) -> str:
+    """Add a restore's event to a BullMQ queue, and return its ID, or "" if the server refuses.
+
+    While the stream has this event, it has all later ones too.
+    """
+    with keyspace.using_database(conn, queue.db):
+        event = conn.call("XADD", queue.key("events"), "*", "event", RESTORE_EVENT)
+    return to_text(event) if isinstance(event, bytes) else ""
 
 
 def require_readable(conn: RedisConnection, queue: Queue) -> None:
@@ -50,7 +126,7 @@ def read_restore_markers(
     Raises:
         RefusedError: The user lacks permission to read the history key.
     """
-    fields = {to_bytes(name): to_bytes(value) for name, value in _read_fields(conn, queue)}
+    fields = read_all(conn, queue)
     suffix = b"@" + to_bytes(file)
 
     def is_staged(value: bytes) -> bool:
@@ -76,14 +152,6 @@ def read_staged_marks(conn: RedisConnection, queue: Queue) -> dict[bytes, list[b
                 for job_id in (job, job + b"-" + timestamp):
                     marks.setdefault(job_id + b"@" + timestamp, []).append(mark)
     return marks
-
-
-def read_requeued_jobs(
-    conn: RedisConnection, queue: Queue, since_ms: int, until_ms: float = math.inf
-) -> dict[tuple[str, str], int | None]:
-    """Return the `due_ms` of each orphan that was requeued in a period, by ID and timestamp."""
-    marks = read_requeue_marks(conn, queue).items()
-    return {job: mark.due_ms for job, mark in marks if since_ms <= mark.time_ms < until_ms}
 
 
 def read_requeue_marks(conn: RedisConnection, queue: Queue) -> dict[tuple[str, str], RequeueMark]:
@@ -127,9 +195,14 @@ def read_restore_stage(conn: RedisConnection, queue: Queue, token: str) -> Resto
     """
     with keyspace.using_database(conn, queue.db):
         (stage,) = execute_pipeline(conn, [("HGET", queue.key(HISTORY_KEY), f"restore@{token}")])
-    if stage is None:
+    return parse_restore_stage(stage)
+
+
+def parse_restore_stage(value: Reply) -> RestoreStage | None:
+    """Parse the field that `record_restore_stage` writes."""
+    if value is None:
         return None
-    return "ended" if stage == b"ended" else "begun"
+    return "ended" if value == b"ended" else "begun"
 
 
 def record_replaced_jobs(
@@ -161,19 +234,4 @@ def _write_marks(
 
 def is_file_restored(conn: RedisConnection, queue: Queue, file: str) -> bool:
     """Return whether a file is recorded as restored. Raises like `read_restore_markers`."""
-    return _has_field(conn, queue, f"from@{file}")
-
-
-def record_obliterate(conn: RedisConnection, queue: Queue, file: str) -> None:
-    """Record that a backup file's jobs were lost in an obliterate. Errors are ignored."""
-    with keyspace.using_database(conn, queue.db):
-        _write_field(conn, queue, f"obliterate@{file}", "backup")
-
-
-def has_obliterate(conn: RedisConnection, queue: Queue, file: str) -> bool:
-    """Return whether `record_obliterate` was called. Raises like `read_restore_markers`."""
-    return _has_field(conn, queue, f"obliterate@{file}")
-
-
-def _has_field(conn: RedisConnection, queue: Queue, name: str) -> bool:
-    return execute_pipeline(conn, [("HEXISTS", queue.key(HISTORY_KEY), name)]) == [1]
+    return execute_pipeline(conn, [("HEXISTS", queue.key(HISTORY_KEY), f"from@{file}")]) == [1]

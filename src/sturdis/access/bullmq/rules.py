@@ -160,15 +160,6 @@ def could_start_by(job: JobLine, time_ms: int) -> bool:
     return job.state not in FINISHED_STATES
 
 
-def is_custom_job_id(job: str, options: str | None = None) -> bool:
-    """Check for a custom job ID, which makes a later job with the same ID a duplicate.
-
-    Auto-generated IDs are not reliable for this, because they restart at 1 after a queue is
-    deleted.
-    """
-    return not identity.is_generated(job, options)
-
-
 def prepare_for_restore(job: JobLine, fate: RestoreDecision, time_ms: int) -> JobLine:
     """Return the line that restores a job lost at `time_ms`, adjusted according to `fate`."""
     if fate == "interrupted":

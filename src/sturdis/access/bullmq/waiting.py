@@ -2,6 +2,7 @@
 
 import selectors
 import socket
+import time
 from contextlib import AbstractContextManager, suppress
 
 from sturdis.access.bullmq.follow import EventFollower, build_xread
@@ -21,12 +22,18 @@ MAX_CONNECTIONS = 16
 POLL_SECONDS = 0.25
 
 
+SLICE_SECONDS = 0.25
+"""A wait is split into slices, so that a frozen process does not mistake itself for an idle one."""
+
+
 class EventWaiter(AbstractContextManager["EventWaiter"]):
     """Runs a blocking XREAD on a dedicated connection for each group of streams."""
 
     def __init__(self) -> None:
         self._blocked: dict[tuple[str, frozenset[Queue]], RedisConnection] = {}
         self._idle: dict[tuple[str, frozenset[Queue]], RedisConnection] = {}
+        self.awake_at = 0.0
+        """The monotonic time at which the last wait was still running, and had seen no event."""
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._wakeup_reader.setblocking(False)  # noqa: FBT003
         self._wakeup_writer.setblocking(False)  # noqa: FBT003
@@ -101,7 +108,13 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
             selector.register(self._wakeup_reader, selectors.EVENT_READ)
             for conn in (*self._blocked.values(), *follower.subscriptions) if follower else ():
                 selector.register(conn, selectors.EVENT_READ)
-            ready: list[object] = [key.fileobj for key, _mask in selector.select(max(0, seconds))]
+            end = time.monotonic() + seconds
+            while True:
+                self.awake_at = time.monotonic()
+                events = selector.select(max(0, min(SLICE_SECONDS, end - self.awake_at)))
+                ready: list[object] = [key.fileobj for key, _mask in events]
+                if ready or time.monotonic() >= end:
+                    break
         with suppress(BlockingIOError):
             self._wakeup_reader.recv(1024)
         return ready

@@ -93,7 +93,8 @@ def command(
     Covers jobs lost in a restart, and in any other loss that `status` reports, such as FLUSHALL.
     Jobs that are already back on TARGET are not listed.
 
-    The exit code is 1 if jobs or schedulers are missing, or if `status` reports a loss.
+    In export mode, it also lists the jobs that disappeared unobserved, and have probably run. The
+    exit code is 1 if other jobs or schedulers are missing, or if `status` reports a loss.
     """
     from sturdis.access.bullmq.rules import RestorePolicy
     from sturdis.access.connect.server import at_address
@@ -151,6 +152,7 @@ def _group_to_dict(group: "MissingJobsKey", ids: list[str]) -> dict[str, object]
         "ids": ids,
         "cause": group.gap.cause,
         "jobs": len(ids),
+        "certain": group.gap.raises_alert,
     }
 
 
@@ -172,6 +174,7 @@ def _iter_unlisted_losses(report: "MissingJobsReport") -> "Iterator[dict[str, ob
             "ids": [],
             "cause": loss.cause,
             "jobs": None,
+            "certain": True,
         }
         if not loss.queues:
             yield values
@@ -187,12 +190,15 @@ def _format_report(
     from sturdis.cli.restore.queues import describe_outcomes
 
     outcomes = report.found.outcomes if report.found else ()
-    if jobs := sum(map(len, report.ids.values())):
+    if jobs := sum(len(ids) for group, ids in report.ids.items() if group.gap.raises_alert):
         headline = screen.format_headline(
             f"{units.pluralize(jobs, 'job is', 'jobs are')} missing", "red"
         )
     elif report.has_missing:
         headline = screen.format_headline("Data is missing", "red")
+    elif jobs := sum(map(len, report.ids.values())):
+        message = f"No jobs are known to be lost, but {units.pluralize(jobs, 'job')} may be"
+        headline = screen.format_headline(message, "yellow")
     else:
         message = "No jobs are missing any more" if outcomes else "No jobs are missing"
         headline = screen.format_headline(message, "green")
@@ -214,7 +220,7 @@ def _format_report(
         )
     return screen.join_sections(
         headline,
-        *_format_tables(report),
+        *_format_tables(report, advice),
         screen.join_lines(*map(screen.wrap_paragraph, schedulers)),
         *(
             screen.format_advice(units.capitalize(problem))
@@ -226,11 +232,12 @@ def _format_report(
     )
 
 
-def _format_tables(report: "MissingJobsReport") -> "Iterator[str]":
+def _format_tables(report: "MissingJobsReport", advice: "BackupCommandBuilder") -> "Iterator[str]":
     """Yield a table of the missing jobs for each loss."""
     from itertools import groupby
 
     from sturdis.data.archive.layout import format_time_ms
+    from sturdis.data.archive.losses import loss_command
 
     for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
         since = format_time_ms(gap.since_ms)
@@ -238,6 +245,13 @@ def _format_tables(report: "MissingJobsReport") -> "Iterator[str]":
         heading = f"Lost between {since} and {until}:"
         if gap.since_ms == gap.until_ms or gap.cause != "restart":
             heading = f"Lost in the {gap.cause} seen at {since}:"
+        command = ""
+        if not gap.raises_alert:
+            into = (advice.target, *advice.options)
+            command = screen.format_suggestion(
+                "To restore them anyway, run:", loss_command(advice.store, gap.point, into)
+            )
+            heading = f"Gone by {since}, probably after running or on purpose:"
         rows = [
             (
                 group.queue.short_name,
@@ -255,6 +269,7 @@ def _format_tables(report: "MissingJobsReport") -> "Iterator[str]":
                 ("queue", "state", "jobs", "ran", "IDs"), rows[:MAX_ROWS_SHOWN], right={"jobs"}
             ),
             f"Not shown: {hidden_rows}. Use --json to list all." if rows[MAX_ROWS_SHOWN:] else "",
+            command,
         )
 
 

@@ -95,6 +95,7 @@ def _flag_other_deployments(
         status,
         losses=[*map(flag, status.losses)],
         quiet=[*map(flag, status.quiet)],
+        presumed=[*map(flag, status.presumed)],
         suspected=status.suspected and flag(status.suspected),
     )
 

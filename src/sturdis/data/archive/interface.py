@@ -125,6 +125,8 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     """An unconfirmed loss, such as a restart that happened after the backup ended."""
     quiet: Sequence[OpenLoss] = ()
     """Restorable bulk deletions that trigger no alert, oldest first. Only set for a restore."""
+    presumed: Sequence[OpenLoss] = ()
+    """The jobs that disappeared unobserved, and have probably run. `archive missing` lists them."""
     stored_until_ms: int | None = None
     """The time up to which all jobs are backed up, or None if not measured."""
     auto_restores: Sequence[AutoRestore] = ()

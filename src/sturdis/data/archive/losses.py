@@ -14,14 +14,13 @@ from typing import Literal
 from msgspec import Struct, field
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.rollbacks import SnapshotCutoff
+from sturdis.data.ledger.rollbacks import SnapshotCutoff
 from sturdis.errors import UsageError
 from sturdis.model import address, commands
 from sturdis.model.auto_restore import AutoRestore
-from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.changes import JobEnd, collect_job_ends, find_finished_jobs
 from sturdis.model.bullmq.events import Event
-from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
+from sturdis.model.bullmq.identity import get_original_id, get_scheduler_prefix
 from sturdis.model.bullmq.queues import Queue, parse_queue_name
 from sturdis.model.bullmq.text import to_text
 from sturdis.model.closed_losses import ClosedLoss
@@ -193,22 +192,6 @@ class LostQueue(Struct, omit_defaults=True):
         self.by_timestamp = {}
         self.by_id = {}
         self.schedulers = set()
-
-
-def get_original_id(job: bytes, timestamp: int) -> bytes:
-    """Return a job's original id, without the `-TIMESTAMP` that a restore may append."""
-    return job.removesuffix(b"-%d" % timestamp)
-
-
-def get_scheduler_prefix(job: bytes, fields: Mapping[str, str] | None = None) -> bytes:
-    """Return the `repeat:NAME` prefix of a scheduled job's ID, or b"" for other jobs.
-
-    Without the job's `fields`, a custom ID that starts with `repeat:` also has a prefix.
-    """
-    if not job.startswith(SCHEDULED_JOB_PREFIX):
-        return b""
-    is_ordinary = fields and not identity.find_scheduled_run(to_text(job), fields)
-    return b"" if is_ordinary else job.rpartition(b":")[0]
 
 
 def parse_restore_marker(mark: bytes) -> tuple[bytes, int] | None:

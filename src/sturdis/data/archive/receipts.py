@@ -1,4 +1,4 @@
-"""Receipts, which manual restores write to a backup. See docs/archive-format.md#restores.
+"""Receipts, which restores write to a backup. See docs/archive-format.md#restores.
 
 A restore marks its jobs on the server, but a flush or a restart erases those markers. If the backup
 process has not seen them by then, only the receipt shows that the jobs may have run.
@@ -11,11 +11,12 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.losses import digest, get_original_id
+from sturdis.data.archive.losses import digest
 from sturdis.data.archive.restores import encode_record, read_record
 from sturdis.data.archive.stores.store import PROBE_NAME, Store
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats
+from sturdis.model.bullmq.identity import get_original_id
 from sturdis.model.bullmq.queues import Queue
 
 MAX_RECEIPTS = 100
@@ -33,11 +34,22 @@ class QueueReceipt(Struct, frozen=True, kw_only=True):
     """The first and the last time at which the backup has these jobs as lost."""
     jobs: frozenset[str] | None = None
     """The digests of the unfinished jobs, or None if the restore could not list them."""
+    event: str = ""
+    """The event that the restore published before it wrote any job, if it did."""
 
     def has_job(self, job: bytes, timestamp: int, lost_ms: int) -> bool:
         """Return whether the restore may have written a job that was lost at `lost_ms`."""
         is_same_loss = self.lost_since_ms <= lost_ms <= self.lost_until_ms
-        return is_same_loss and (self.jobs is None or digest_job(job, timestamp) in self.jobs)
+        return is_same_loss and self.may_have_job(job, timestamp)
+
+    def may_have_job(self, job: bytes, timestamp: int) -> bool:
+        """Return whether the restore may have written a job, from any of its losses."""
+        return self.jobs is None or digest_job(job, timestamp) in self.jobs
+
+    def has_markers(self, stage: str | None) -> bool:
+        """Return whether a server that knows the restore up to this stage has all its markers."""
+        # The server may have restarted from a snapshot that was saved during the restore.
+        return stage == "ended" or (stage == "begun" and self.jobs is None)
 
 
 class RestoreReceipt(Struct, frozen=True, kw_only=True):

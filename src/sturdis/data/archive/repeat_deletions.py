@@ -9,12 +9,8 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from sturdis.data.archive.losses import (
-    EventId,
-    EventStreamSummary,
-    RestoreMarkers,
-    get_scheduler_prefix,
-)
+from sturdis.data.archive.losses import EventId, EventStreamSummary, RestoreMarkers
+from sturdis.model.bullmq.identity import get_scheduler_prefix
 
 _POSITION_FIELD = re.compile(rb"after (\d+)-(\d+)@.+")
 _RENAMED_FIELD = re.compile(rb"renamed (\d+)@(\d+)@.+")

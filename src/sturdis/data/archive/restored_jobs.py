@@ -4,19 +4,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from sturdis.access.bullmq import events, history, reader
-from sturdis.access.bullmq.export_format import JobLine, QueueRecord
-from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq import events, reader
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
-from sturdis.data.archive.losses import (
-    EventId,
-    EventStreamSummary,
-    get_scheduler_prefix,
-    summarize_events_since,
-)
-from sturdis.data.archive.repeat_deletions import iter_written_jobs
+from sturdis.data.archive.losses import EventId, EventStreamSummary, summarize_events_since
 from sturdis.model.bullmq.events import event_sort_key
-from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue
+from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Command, Reply, as_int
 
@@ -72,25 +64,6 @@ class JobHashes(NamedTuple):
         return self.own_id is None and not self.has_successor
 
 
-def list_restored_jobs(
-    conn: RedisConnection, queue: Queue, file: str, lines: Iterator[QueueRecord]
-) -> list[RestoredJob]:
-    """Return the jobs of a loss that have a restore's marker."""
-    if not (fields := history.read_restore_markers(conn, queue, file)):
-        return []
-    marked = {*iter_written_jobs(fields.items())}
-    jobs = []
-    for line in (line for line in lines if isinstance(line, JobLine)):
-        if line.state == "active" or get_scheduler_prefix(to_bytes(line.id), line.fields):
-            continue
-        new_id = Conflict.from_job(line).new_id
-        due_ms = int(float(line.place)) // DELAY_SCORE_MULTIPLIER if line.state == "delayed" else 0
-        job = RestoredJob(line.id, new_id, line.fields["timestamp"], line.major, due_ms)
-        if job.identity in marked:
-            jobs.append(job)
-    return jobs
-
-
 def locate_jobs(
     conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]
 ) -> Mapping[RestoredJob, JobHashes]:
@@ -100,13 +73,6 @@ def locate_jobs(
     )
     replies = zip(jobs, execute_batches(conn, reads), strict=True)
     return {job: _classify_hashes(job, hashes) for job, hashes in replies}
-
-
-def list_missing_jobs(
-    conn: RedisConnection, queue: Queue, jobs: Sequence[RestoredJob]
-) -> list[RestoredJob]:
-    """Return the jobs that have no hash under either ID."""
-    return [job for job, hashes in locate_jobs(conn, queue, jobs).items() if hashes.is_missing]
 
 
 def has_counter_fallen(conn: RedisConnection, queue: Queue, restored_counter: int) -> bool:

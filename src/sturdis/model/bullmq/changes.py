@@ -122,3 +122,15 @@ def find_finished_jobs(events: Iterable[Event]) -> frozenset[bytes]:
     return frozenset(
         to_bytes(job) for job, change in last.items() if change.state in TERMINAL_EVENTS
     )
+
+
+class ChildStatus(Struct, omit_defaults=True):
+    """A child job's status as recorded in its parent. Both jobs are identified by key."""
+
+    parent: str
+    key: str
+    parent_fields: dict[str, str]
+    """The parent's `timestamp`, and the fields that can be set when a child finishes."""
+    is_awaited: bool = False
+    outcomes: dict[str, str] = {}
+    """The child's entries in the parent's `layout.FINISHED_CHILD_SUFFIXES` keys."""

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS
+from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
 from sturdis.model.bullmq.text import to_bytes, to_text
 
 IDENTITY_FIELDS = (b"timestamp", b"name")
@@ -124,3 +125,19 @@ def has_inherited(fields: Mapping[str, str], name: str) -> bool:
     """
     time, created = fields.get(name, ""), fields.get("timestamp", "")
     return time.isdecimal() and created.isdecimal() and int(time) < int(created)
+
+
+def get_original_id(job: bytes, timestamp: int) -> bytes:
+    """Return a job's original id, without the `-TIMESTAMP` that a restore may append."""
+    return job.removesuffix(b"-%d" % timestamp)
+
+
+def get_scheduler_prefix(job: bytes, fields: Mapping[str, str] | None = None) -> bytes:
+    """Return the `repeat:NAME` prefix of a scheduled job's ID, or b"" for other jobs.
+
+    Without the job's `fields`, a custom ID that starts with `repeat:` also has a prefix.
+    """
+    if not job.startswith(SCHEDULED_JOB_PREFIX):
+        return b""
+    is_ordinary = fields and not find_scheduled_run(to_text(job), fields)
+    return b"" if is_ordinary else job.rpartition(b":")[0]

@@ -22,7 +22,7 @@ from sturdis.data.archive.exports import export_creation, inventory, records
 from sturdis.data.archive.exports.run import ContinuousExporter, ExportStoredNotice, JobsLostNotice
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
-from sturdis.errors import SturdisError
+from sturdis.errors import UNDETERMINED, SturdisError
 from sturdis.model import slots
 from sturdis.model.replies import as_text
 from tests.support import buckets
@@ -290,7 +290,7 @@ def test_export_used_for_comparison_is_not_restored_and_may_be_damaged(backup_en
 def test_jobs_lost_twice_are_restored_twice(backup_env):
     with application(backup_env) as app:
         app(build_add_script(5))
-        backup_env.export()
+        before = backup_env.export()
         app("await queue('mails').obliterate();")
         backup_env.restore("--no-pause")
         app(build_finish_script(2) + "await queue('mails').drain();")
@@ -306,8 +306,10 @@ def test_jobs_lost_twice_are_restored_twice(backup_env):
         "To restore them anyway, add --again"
         in backup_env.try_restore("--queue", "mails", "--dry-run").stdout
     )
-    assert backup_env.restore()["jobs"] == 0
-    assert backup_env.restore("--again")["jobs"] == 5
+    assert backup_env.try_restore("--queue", "mails").returncode == UNDETERMINED
+    assert get_waiting_ids(backup_env.server) == []
+    options = ("--to", format_time_ms(before.time_ms), "--again", "--include-removed")
+    assert backup_env.restore(*options)["jobs"] == 5
     assert is_paused(backup_env.server)
 
 

@@ -99,10 +99,13 @@ def test_restores_new_jobs_but_not_finished_ones(server, backup_env, app, accide
             app(ACCIDENTS[accident])
         assert "11 jobs" in backup_env.next(JobsLostNotice).what or accident == "flush"
         assert backup_env.losses() == [(accident, 11 + (accident == "flush"))]
+        blocks = [*backup_env.blocks()]
 
         summary = backup_env.restore("--all-queues")
         assert get_job_numbers(app) == expected
-        assert not any(queue["paused"] for queue in summary["since_export"])
+        # If the change log has the obliterate's own pause, the restore takes that pause over.
+        has_seen_pause = any(block.is_paused for block in blocks)
+        assert any(queue["paused"] for queue in summary["since_export"]) == has_seen_pause
         assert backup_env.losses() == []
         assert backup_env.restore("--all-queues")["jobs"] == 0
 
@@ -319,7 +322,8 @@ def test_flush_after_a_restore_loses_only_unfinished_jobs(server, backup_env, ap
     assert backup_env.losses() == [("flush", len(expected))]
     with backup_env.running():
         assert backup_env.losses() == [("flush", len(expected))]
-    backup_env.restore("--all-queues", "--to", "1h ago", "--no-pause")
+    # The backup process was stopped before the flush, so the restored jobs may have run.
+    backup_env.restore("--all-queues", "--no-pause", "--again")
     assert get_job_numbers(app) == expected
 
 

@@ -31,7 +31,7 @@ def restored(tmp_path):
             backup.restore("--all-queues", "--no-pause")
         with backup.running():
             assert backup.losses() == []
-        assert server.call("KEYS", "*:events") == ()
+        assert server.call("XLEN", "bull:mails:events") == 1  # the restore's own
         yield server, backup, format_time_ms(loss.export_ms)
 
 

@@ -1,11 +1,9 @@
-"""Export pruning, overdue exports, and the classification of missing jobs."""
+"""Export pruning and overdue exports."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sturdis.access.bullmq import rules
-from sturdis.access.bullmq.export_format import JobLine
 from sturdis.data.archive.exports import inventory, retention
 from sturdis.data.archive.exports.records import (
     DATA_SUFFIX,
@@ -16,8 +14,6 @@ from sturdis.data.archive.exports.records import (
     object_name,
     parse_object_time,
 )
-from sturdis.data.restore.queues.events import EventCoverage, LastEvent, explain_missing_job
-from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
 
 pytestmark = pytest.mark.pure
 
@@ -74,29 +70,3 @@ def test_slow_export_extends_loss_window_and_deadline():
     assert record.window_ms == 150_000
     assert not inventory.is_overdue(record, 200_000)
     assert inventory.is_overdue(record, 220_000)
-
-
-@pytest.mark.parametrize(
-    ("state", "due", "event", "seen", "expected"),
-    [
-        ("waiting", 0, "", "all", ("lost", "waiting")),
-        ("waiting", 0, "", "part", ("unknown", "waiting")),
-        ("waiting", 0, "completed", "part", ("ran", "waiting")),
-        ("waiting", 0, "failed", "all", ("ran", "waiting")),
-        ("waiting", 0, "failed", "cleaned", ("lost", "failed")),
-        ("active", 0, "", "part", ("interrupted", "failed")),
-        ("active", 0, "waiting", "all", ("lost", "active")),
-        ("delayed", 999, "", "part", ("unknown", "delayed")),
-        ("delayed", 1001, "", "part", ("lost", "delayed")),
-        ("completed", 0, "", "all", ("expired", "completed")),
-        ("failed", 0, "", "cleaned", ("lost", "failed")),
-        ("failed", 0, "completed", "cleaned", ("ran", "failed")),
-    ],
-)
-def test_classifies_missing_job_by_its_events(state, due, event, seen, expected):
-    score = str(due * DELAY_SCORE_MULTIPLIER)
-    job = JobLine(prefix="bull", queue="q", state=state, id="1", fields={}, place=score)
-    evidence = EventCoverage(is_complete=seen != "part", was_cleaned=seen == "cleaned", now_ms=1000)
-    facts, line = explain_missing_job(job, LastEvent(event), evidence)
-    fate = rules.classify_missing_job(facts, rules.RestorePolicy())
-    assert (fate, rules.prepare_for_restore(line, fate, 1000).state) == expected

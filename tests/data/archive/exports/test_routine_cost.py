@@ -122,7 +122,7 @@ def test_missing_marker_is_written_again_with_the_delta_format(env):
 
 
 @pytest.mark.parametrize("ending", ["restore", "accept", "accept queue"])
-def test_open_loss_is_downloaded_once_and_its_end_is_detected(env, ending):
+def test_open_loss_is_not_downloaded_and_its_end_is_detected(env, ending):
     seed_jobs(env.server, "mails", 5)
     env.export()
     env.server.call("FLUSHALL")
@@ -131,7 +131,7 @@ def test_open_loss_is_downloaded_once_and_its_end_is_detected(env, ending):
     for _ in range(6):
         env.export()
         assert [loss.jobs for loss in env.check().losses] == [5]
-    assert len(env.store.list_data_reads()) == 1
+    assert env.store.list_data_reads() == []
     if ending == "restore":
         env.restore()
     else:

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.data.archive.rollbacks import UPTIME_ERROR_MS
+from sturdis.data.ledger.rollbacks import UPTIME_ERROR_MS
 from tests.support.backup_sites import StreamEnv, build_add_script, build_finish_script
 from tests.support.running import sturdis
 from tests.support.servers import wait_until

@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import receipts, rollbacks
+from sturdis.data.archive import receipts
+from sturdis.data.ledger import rollbacks
 from sturdis.errors import OK, UNDETERMINED
 from tests.support.backup_sites import (
     ExportsEnv,

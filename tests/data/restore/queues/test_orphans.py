@@ -213,9 +213,8 @@ def test_orphans_that_an_older_version_requeued_do_not_run_twice(backup_env, is_
     assert result.returncode == 0, result.stderr
     assert backup_env.status()["open_losses"] == []
     assert list_old_jobs(backup_env) == [*range(1, 13)]
-    # Without the export, the jobs may also have run without their data, so the user decides.
-    assert backup_env.unfinished("mails") == (14 if is_pruned else 12)
-    assert backup_env.server.call("HEXISTS", "bull:mails:meta", "paused") == is_pruned
+    assert backup_env.unfinished("mails") == 12
+    assert not backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """In export mode, a second loss after a restore or a repair neither hides jobs nor repeats them."""
 
+import json
 from contextlib import ExitStack
 
 import pytest
@@ -12,6 +13,7 @@ from sturdis.errors import OK, UNDETERMINED
 from tests.support.backup_sites import ExportsEnv, JournalEnv, build_add_script, build_finish_script
 from tests.support.damaged_flows import requeue_orphans, undo_repair
 from tests.support.evictions import OLD_JOBS, evict_keys, list_old_jobs
+from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
@@ -37,6 +39,12 @@ def restore_partly(backup_env, skipped):
         call("HDEL", "bull:mails:sturdis:removed", *(m for m in marks if m.startswith(mark)))
         call("DEL", f"bull:mails:{job}")
         call("LREM", "bull:mails:wait", 0, job)
+    for field in (m for m in call("HKEYS", "bull:mails:sturdis:removed") if m.startswith(b"batch")):
+        event, counter, *values = json.loads(call("HGET", "bull:mails:sturdis:removed", field))
+        jobs = (values[start : start + 3] for start in range(0, len(values), 3))
+        kept = [value for job in jobs if int(job[0]) not in skipped for value in job]
+        call("HSET", "bull:mails:sturdis:removed", field, json.dumps([event, counter, *kept]))
+
     (receipt,) = receipts.iter_since(backup_env.store, 0)
     fields = call("HGETALL", "bull:mails:sturdis:removed")
     marks = RestoreMarkers().read(zip(fields[::2], fields[1::2], strict=True))
@@ -112,7 +120,7 @@ def test_restored_jobs_that_are_deleted_before_the_next_export_stay_restorable(
 
 
 @pytest.mark.parametrize("has_other_loss", [False, True])
-def test_undoing_a_repair_reopens_the_loss(backup_env, has_other_loss):
+def test_undoing_a_repair_is_a_new_loss(backup_env, has_other_loss):
     backup_env.app(OLD_JOBS + build_add_script("mails", 2))
     with backup_env.backed_up():
         evict_keys(backup_env.server, "bull:mails:wait", *["bull:mails:1"] * has_other_loss)
@@ -122,7 +130,8 @@ def test_undoing_a_repair_reopens_the_loss(backup_env, has_other_loss):
         assert undo_repair(backup_env).returncode == 0
     status = backup_env.status()
     assert status["closed_losses"] == []
-    assert len(status["open_losses"]) == 1
+    kinds = [loss["kind"] for loss in status["open_losses"]]
+    assert kinds == [*["eviction"] * has_other_loss, "del"]
 
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
@@ -285,3 +294,56 @@ def test_unrelated_orphan_does_not_reopen_a_loss(backup_env):
     backup_env.server.call("DEL", "bull:mails:wait", "bull:mails:sturdis:removed")
     backup_env.export(backup_env.export())
     assert backup_env.losses() == []
+
+
+def test_evicted_scheduler_stays_lost_although_its_job_remains(backup_env):
+    backup_env.app("await queue('mails').upsertJobScheduler('daily', { pattern: '0 0 1 1 *' });")
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:repeat")
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == [({"mails": 1}, False)]
+
+    backup_env.restore_losses()
+    backup_env.export()
+    backup_env.restart(backup_env.save())
+    assert backup_env.losses() == []
+    assert backup_env.server.call("ZRANGE", "bull:mails:repeat", 0, -1) == (b"daily",)
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_backup_process_notices_a_drain_of_restored_jobs(backup_env):
+    backup_env.app(build_add_script("mails", 12))
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+        wait_until(backup_env.losses, "the flush is recorded")
+        backup_env.restore_losses()
+        wait_until(lambda: not backup_env.losses(), "the restore is recorded")
+        backup_env.app(DRAIN)
+        wait_until(backup_env.losses, "the drain is recorded")
+    assert backup_env.losses() == [({"mails": 12}, False)]
+
+
+def test_acknowledging_a_loss_does_not_make_its_completed_jobs_restorable(backup_env):
+    backup_env.app(build_add_script("mails", 3) + build_add_script("other", 2))
+    backup_env.export()
+    backup_env.server.call("FLUSHALL")
+    backup_env.restore("--to", "before:flushall", "--queue", "mails", "--no-pause")
+    backup_env.app(build_finish_script("mails", 3))
+    backup_env.export()
+    backup_env.accept()
+    backup_env.export()
+    args = ("--into", backup_env.url, "--to", "before:flushall", "--queue", "mails", "--yes")
+    result = sturdis("restore", backup_env.address, *args)
+    assert "No jobs to restore" in result.stdout + result.stderr
+    assert list_waiting_jobs(backup_env) == []
+
+
+@pytest.mark.tier("older-bullmq")
+def test_evicted_bull_job_is_lost_if_its_id_is_still_waiting(backup_env):
+    backup_env.app(build_add_script("mails", 4), "bull")
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:2")
+    assert backup_env.losses() == [({"mails": 1}, False)]
+    backup_env.restore_losses()
+    assert list_waiting_jobs(backup_env) == [1, 2, 3, 4]
+    assert backup_env.server.call("HEXISTS", "bull:mails:2", "data")

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from sturdis.access.local import clock
+from sturdis.data.archive.exports.journal.recorder import MAX_READ_GAP_SECONDS
 from tests.data.restore.live import application
 from tests.data.restore.live.deployment import FAST_SYNC, Deployment
 from tests.data.restore.live.trial import POLL_SECONDS, has_alert
@@ -17,7 +18,8 @@ from tests.support.servers import leave_free, wait_until
 
 SETTINGS = (*FAST_SYNC, "--enable-debug-command", "yes")
 QUEUES = {"bullmq": ("emails", "invoices", "photos", "albums"), "bull": ("emails", "invoices")}
-STEP_SECONDS = 120
+STEP_SECONDS = 90
+UNREACHABLE = 13
 NEEDS_CONFIRMATION = 3
 """The exit code of a restore that skipped jobs."""
 
@@ -54,12 +56,13 @@ class Trial:
         self.random = random.Random(seed)  # noqa: S311  no secret
         self.facts = verdict.Facts()
         self._outage = "stop"
-        self._stored_until = 0
+        self._stored_until = self._frozen_ms = 0
         self._snapshot_times = ()
         self._starving = None
         self._restoring = None
 
     def perform(self, step):
+        self._supervise_backup()
         if step in programs.LOSSES:
             self._lose_jobs(getattr(self, step))
         elif hasattr(self, step):
@@ -98,8 +101,8 @@ class Trial:
         began = clock.now_ms()
         cause()
         self.facts.losses.append((began, clock.now_ms()))
-        # A backup process that is running is only about a second behind.
-        if not self._outage:
+        # A backup process that is running is at most two seconds behind.
+        if self._outage in (None, "starve"):
             self.facts.unstored.append((self._stored_until, clock.now_ms()))
 
     def flush(self):
@@ -150,9 +153,14 @@ class Trial:
             if self.random.random() < 0.7:  # the outage has outlasted the replication backlog
                 self.deployment.server.call("DEBUG", "CHANGE-REPL-ID")
             self.deployment.start_backup()
+        if self._outage == "freeze":  # a shorter pause is within the promised delay
+            clock.sleep(
+                max(0, MAX_READ_GAP_SECONDS + 0.5 - (clock.now_ms() - self._frozen_ms) / 1000)
+            )
+        if self._outage != "starve":
+            self._stored_until = clock.now_ms()
         self.wake_backup()
         self._outage = None
-        self._stored_until = clock.now_ms()
 
     def stop(self):
         self.deployment.stop_backup(signal.SIGTERM)
@@ -165,6 +173,7 @@ class Trial:
     def freeze(self):
         self.deployment.backup.send_signal(signal.SIGSTOP)
         self._outage = "freeze"
+        self._frozen_ms = clock.now_ms()
 
     def starve(self):
         backup, is_over = self.deployment.backup, threading.Event()
@@ -178,6 +187,12 @@ class Trial:
         self._starving = (threading.Thread(target=alternate), is_over)
         self._starving[0].start()
         self._outage = "starve"
+
+    def _supervise_backup(self):
+        """Start the backup process again if it found no server at its start, as a platform does."""
+        if not self._outage and (exit_code := self.deployment.backup.poll()) is not None:
+            assert exit_code == UNREACHABLE, f"the backup process has exited with {exit_code}"
+            self.deployment.start_backup()
 
     def wake_backup(self):
         if self._starving:
@@ -204,7 +219,7 @@ class Trial:
         statuses = []
 
         def is_current():
-            assert deployment.backup.poll() is None, "the backup process has exited"
+            self._supervise_backup()
             status = deployment.sturdis("archive", "status", deployment.url, deployment.store)
             statuses.append(status)
             stored_until = status.values.get("stored_until_ms") or 0

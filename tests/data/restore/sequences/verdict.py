@@ -58,7 +58,8 @@ def judge(events, facts):
 
     for name, queue in SCHEDULERS.items():
         jobs = [job for job in facts.remaining if job.scheduler == name and job.is_runnable]
-        if len(jobs) > 1 or not (jobs or queue in facts.reported):
+        is_listed = any(job.startswith("repeat:") for other, job in facts.listed if other == queue)
+        if len(jobs) > 1 or not (jobs or is_listed or queue in facts.reported):
             verdict["broken schedulers"].append(name)
     return verdict
 

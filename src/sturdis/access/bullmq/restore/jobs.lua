@@ -383,6 +383,32 @@ local function note_placement(job)
   table.insert(marks, "yes")
 end
 
+-- Records which jobs of a backup this batch writes, and at which point among the queue's events.
+-- A backup takes that as proof that the jobs were on the server. See `history.RestoredBatch`.
+local function record_batch()
+  local batches = {}
+  for _, job in ipairs(written) do
+    local is_from_backup = job.mark:sub(-#job.file - 1) == "@" .. job.file or job.part == "failed"
+    if job.file ~= "" and is_from_backup then
+      local batch = batches[job.file] or {"", call("GET", base .. "id") or "0"}
+      batches[job.file] = batch
+      batch[#batch + 1] = job.id
+      batch[#batch + 1] = job.timestamp
+      batch[#batch + 1] = action == "stage" and "staged" or job.part
+    end
+  end
+  if not next(batches) then return end
+  local last = redis.pcall("XREVRANGE", events, "+", "-", "COUNT", 1)
+  local time = string.format("%d", math.max(now, (tonumber(call("HGET", history, "last batch")) or 0) + 1))
+  for file, batch in pairs(batches) do
+    batch[1] = last[1] and last[1][1] or ""
+    marks[#marks + 1] = "batch " .. time .. "@" .. file
+    marks[#marks + 1] = cjson.encode(batch)
+  end
+  marks[#marks + 1] = "last batch"
+  marks[#marks + 1] = time
+end
+
 -- The lock lasts until the worker renews it. Bull never does, once a renewal has failed.
 local LOCK_MS = is_bull and 600000 or 90000
 local function lock_job(job)
@@ -567,6 +593,7 @@ if action == "stage" then  -- refuse now what would leave the staged jobs outsid
   })
   if failure then return redis.error_reply(failure) end
 end
+record_batch()
 if #marks > 0 then
   remember(marks[1], marks[2])
   write_all("HSET", history, marks, 3)

@@ -19,8 +19,8 @@ from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.after_restores import add_restore_history
 from sturdis.data.archive.exports import inventory, records, storage
-from sturdis.data.archive.exports.ledger.lag import LAG_REASONS
 from sturdis.data.archive.exports.records import ExportRecord
+from sturdis.data.archive.exports.review.lag import LAG_REASONS
 from sturdis.data.archive.interface import (
     KEPT_FOR_LOSS_MESSAGE,
     QUIET_LOSS_MESSAGE,
@@ -82,7 +82,10 @@ class ExportsBackup:
             for lag in coverage.lags
         ]
         values = {"export": export, "losses": status.held, "unstored": lags}
-        quiet_losses = (self._convert_loss(loss, advice) for loss in status.quiet)
+        quiet_losses = [
+            replace(self._convert_loss(loss, advice), description=QUIET_LOSS_MESSAGE, is_quiet=True)
+            for loss in status.quiet
+        ]
         result = BackupStatus(
             summary=[*_iter_summary_fields(status)],
             proof=status.proof,
@@ -94,10 +97,8 @@ class ExportsBackup:
             suspected=self._build_suspected_loss(status.lacking, advice)
             if status.lacking
             else None,
-            quiet=[
-                replace(loss, description=QUIET_LOSS_MESSAGE, is_quiet=True)
-                for loss in quiet_losses
-            ],
+            quiet=[loss for loss in quiet_losses if loss.kind],
+            presumed=[loss for loss in quiet_losses if not loss.kind],
             closed_losses=status.closed_losses,
             flushes=_measure_flush_coverage(status),
             stored_until_ms=coverage.stored_until_ms or None,

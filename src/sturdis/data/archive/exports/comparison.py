@@ -9,16 +9,17 @@ from sturdis.access.bullmq import discovery, scripts
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports import live, losses, promotion, retention
-from sturdis.data.archive.exports.ledger import bulk_deletions, lag
-from sturdis.data.archive.exports.ledger.lag import BackupCoverage
-from sturdis.data.archive.exports.ledger.recording import LossFindings
+from sturdis.data.archive.exports import live, promotion, retention
 from sturdis.data.archive.exports.records import (
     ExportListing,
     ExportRecord,
     MissedEvents,
     RecordedLoss,
 )
+from sturdis.data.archive.exports.review import lag
+from sturdis.data.archive.exports.review import run as review
+from sturdis.data.archive.exports.review.findings import LossFindings
+from sturdis.data.archive.exports.review.lag import BackupCoverage
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import Store
@@ -60,7 +61,7 @@ def compare(
             message = f"the exports are from {newest.sources[0]}, not from this server"
             result.faults.append(BackupFault("other_server", message))
             missing_losses = (
-                () if is_routine else _find_recent_losses(store, newest, paired_server, []).losses
+                () if is_routine else _review(store, listing, newest, paired_server, []).losses
             )
             open_losses = (
                 loss for loss in missing_losses if not (loss.is_made_up or loss.is_finished)
@@ -74,36 +75,50 @@ def compare(
             else:
                 result.faults.append(BackupFault("other_server", message))
         live.require_complete([*masters.failures.values()])
-        findings = (
-            LossFindings()
-            if is_routine
-            else _find_recent_losses(store, newest, paired_server, result.faults)
-        )
-        checked_losses = losses.mark_restored_queues(store, listing, newest, paired_server)
-        updated_record = replace(
-            newest, losses=findings.reconcile_losses(checked_losses, checked_losses)
-        )
-        result.losses = retention.list_recorded_losses(updated_record, listing, findings.losses)
+        # The backup process records a loss within seconds, but may not be running after a restore.
+        if is_routine and not _has_new_restores(result.losses, newest, paired_server):
+            return result
+        findings = _review(store, listing, newest, paired_server, result.faults)
+        settled = replace(newest, losses=tuple(findings.earlier))
+        result.losses = retention.list_recorded_losses(settled, listing, findings.losses)
         result.missed = findings.missed
         if findings.coverage.compared_ms:
             result.coverage = _add_new_queue_lags(findings.coverage, newest, masters)
     return result
 
 
-def _find_recent_losses(
-    store: Store, newest: ExportRecord, server: live.PairedServer, faults: list[BackupFault]
+def _has_new_restores(
+    losses: Sequence[RecordedLoss], newest: ExportRecord, server: live.PairedServer
+) -> bool:
+    """Return whether a restore has written to a queue with an open loss since the newest export."""
+    exported = {state.name: state.before for state in newest.queues}
+    open_losses = (loss for loss in losses if not loss.is_finished)
+    for name in {name for loss in open_losses for name in {*loss.queues} - loss.restored_queues}:
+        with server.select(name) as (conn, queue):
+            now = live.read_progress(conn, queue)
+        if now.marks and not (name in exported and now.has_marks_of(exported[name])):
+            return True
+    return False
+
+
+def _review(
+    store: Store,
+    listing: ExportListing,
+    newest: ExportRecord,
+    server: live.PairedServer,
+    faults: list[BackupFault],
 ) -> LossFindings:
-    """Return the losses since the newest export, adding any backup corruption to `faults`."""
+    """Return the findings since the newest export, adding any backup corruption to `faults`."""
+    losses = retention.list_recorded_losses(newest, listing)
     try:
         with temporary_folder("status") as folder:
-            return bulk_deletions.record_since_export(
-                store, newest, server, into=FolderStore(str(folder))
-            )
+            request = review.Review(store, server, FolderStore(str(folder)), losses, listing)
+            return review.compare_with_server(request, newest)
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
         faults.append(BackupFault("damaged", f"cannot check for lost jobs, because {error.what}"))
-        return LossFindings()
+        return LossFindings(earlier=losses)
 
 
 def _add_new_queue_lags(

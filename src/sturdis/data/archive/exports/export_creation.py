@@ -12,30 +12,29 @@ from msgspec.structs import asdict, replace
 
 from sturdis.access.bullmq import discovery, restore_file, scripts
 from sturdis.access.bullmq.export_file import ExportFile
-from sturdis.access.bullmq.export_format import ExportSource
+from sturdis.access.bullmq.export_format import ExportSource, QueueRecord
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports import changes, live, losses, promotion, retention, storage
+from sturdis.data.archive.exports import changes, live, promotion, retention, storage
 from sturdis.data.archive.exports.changes import ExportBaseline, QueueChanges, QueueObservation
 from sturdis.data.archive.exports.journal.recorder import JournalRecorder
 from sturdis.data.archive.exports.last_export import LastExport
-from sturdis.data.archive.exports.ledger import bulk_deletions
-from sturdis.data.archive.exports.ledger.recording import LossFindings, ObservedServerState
 from sturdis.data.archive.exports.live import PairedServer, QueueFingerprint
 from sturdis.data.archive.exports.records import (
     DELTA_FORMAT,
     MAX_DELETIONS_PER_EXPORT,
     VERSION,
     ExportListing,
-    ExportQueueState,
     ExportRecord,
     MissedEvents,
     RecordedLoss,
 )
+from sturdis.data.archive.exports.review import run as review
+from sturdis.data.archive.exports.review.findings import Census, LossFindings
 from sturdis.data.archive.layout import EXPORTS_MARKER
 from sturdis.data.archive.pairing import DatabasePairing
 from sturdis.data.archive.stores import encryption, key_periods
@@ -174,26 +173,24 @@ def _read_server(
             if journal and previous and previous.run_ids != counters.run_ids:
                 journal.wait_for_old_server(counters.run_ids, checkpoint)
             started_ms = _start_export(store, listing, previous, base=base, journal=journal)
-            known_losses, restored = _refresh_losses(
-                store, listing, previous, paired=paired, checkpoint=checkpoint
-            )
+
         base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
         full_ms = base.start_export(started_ms, counters.run_ids)
         observations, commands = _export(
             conn, server.name, path, baseline=base, checkpoint=checkpoint
         )
         states = {queue.state.name: queue.state for queue in observations.values()}
-        later = ObservedServerState(
+        later = Census(
             time_ms=started_ms,
             end_ms=max(started_ms, clock.now_ms()),
             queues=states,
             counters=counters,
             previous_ms=previous.time_ms if previous else 0,
             size=path.stat().st_size,
-            losses=known_losses,
         )
         findings = _compare_with_previous(
             store,
+            listing,
             previous,
             later,
             path=path,
@@ -202,8 +199,6 @@ def _read_server(
             last=base.stored,
             check=checkpoint,
         )
-    deleted_again = _iter_deleted_queues(restored, states, paired.pairing)
-    findings = replace(findings, hit=[*findings.hit, *deleted_again])
     record = ExportRecord(
         time_ms=started_ms,
         took_ms=0,
@@ -213,7 +208,7 @@ def _read_server(
         size=0,
         sha256="",
         queues=tuple(states.values()),
-        losses=known_losses,
+        losses=tuple(findings.earlier),
         full_ms=full_ms,
         full_every_ms=base.full_every_ms,
         commands=commands + conn.sent,
@@ -243,7 +238,6 @@ def _merge_history(
     """Merge the previous record's losses and gaps, plus any new findings, into a record."""
     if previous is None:
         return replace(record, compared_since_ms=record.time_ms)
-    record = replace(record, losses=findings.reconcile_losses(previous.losses, record.losses))
     return replace(
         record,
         queues=tuple(
@@ -278,11 +272,12 @@ def _start_export(
 
 def _compare_with_previous(
     store: Store,
+    listing: ExportListing,
     previous: ExportRecord | None,
-    later: ObservedServerState,
+    later: Census,
+    *,
     path: Path,
     paired: PairedServer,
-    *,
     journal: JournalRecorder | None,
     last: LastExport,
     check: Checkpoint,
@@ -292,32 +287,29 @@ def _compare_with_previous(
         journal.load_job_relations(path, later.time_ms)
     if previous is None:
         return LossFindings()
-    followed = (journal and journal.sync()) or ()
+    synced = journal.sync() if journal else None
+    followed = synced or ()
     cached = journal.uploader.store if journal and journal.uploader else store
     with Masters(paired.masters.entry) as masters:  # slots may have moved during the export
         # A flush during the export must count for this comparison, and for the next.
-        now = replace(later, counters=live.read_counters(masters))
+        now = replace(later, counters=live.read_counters(masters), is_journaled=synced is not None)
         paired = replace(paired, masters=masters)
         if paired.pairing.is_source:  # jobs of databases that are no longer exported are not lost
             now = replace(now, only_db=paired.pairing.into_db)
 
+        losses = retention.list_recorded_losses(previous, listing)
+        request = review.Review(cached, paired, store, losses, listing, check, last.read_lines)
+
+        def read_export() -> Iterator[QueueRecord]:
+            return (line for _offset, line in restore_file.iter_queue_lines(path))
+
         def compare(base: ExportRecord) -> LossFindings:
-            lines = (line for _offset, line in restore_file.iter_queue_lines(path))
-            return bulk_deletions.record_between_exports(
-                store=cached,
-                base=base,
-                later=now,
-                lines=lines,
-                server=paired,
-                into=store,
-                followed=followed,
-                checkpoint=check,
-                read_lines=last.read_lines,
-            )
+            return review.compare_with_export(request, base, now, read_export, followed)
 
         with suppress_codes(*key_periods.UNREADABLE_ERROR_CODES):
-            return bulk_deletions.compare_with_fallback(store, previous, compare)
-        return LossFindings(missed=[MissedEvents(previous.time_ms, later.end_ms, "damaged")])
+            return review.compare_with_fallback(store, previous, compare)
+        missed = MissedEvents(previous.time_ms, later.end_ms, "damaged")
+        return LossFindings(earlier=losses, missed=[missed])
 
 
 def _find_base_export(
@@ -346,40 +338,6 @@ def _find_last_export(
         return listing, previous
     listing = storage.require_usable(store)
     return listing, next(storage.iter_newest_records(store, listing.times), None)
-
-
-def _refresh_losses(
-    store: Store,
-    listing: ExportListing,
-    previous: ExportRecord | None,
-    paired: PairedServer,
-    checkpoint: Checkpoint,
-) -> tuple[tuple[RecordedLoss, ...], list[ExportQueueState]]:
-    """Return the previous record's losses with `back` updated, and the newly restored queues.
-
-    This runs before the export, so that a loss is closed only once an export has its jobs again.
-    """
-    if previous is None:
-        return (), []
-    restored: list[ExportQueueState] = []
-    checked = losses.mark_restored_queues(
-        store, listing, previous, paired, checkpoint=checkpoint, on_restored=restored.append
-    )
-    return checked, restored
-
-
-def _iter_deleted_queues(
-    restored: Sequence[ExportQueueState],
-    exported: Mapping[Queue, ExportQueueState],
-    pairing: DatabasePairing,
-) -> Iterator[Queue]:
-    """Yield the restored queues that were deleted again before the export had read them."""
-    for state in restored:
-        db = pairing.get_comparison_db(state.db)
-        now = exported.get(replace(state, db=db).name)
-        is_deleted = now is None or retention.was_deleted(state.progress, now.progress)
-        if is_deleted and pairing.into_db in (None, db):
-            yield state.name
 
 
 def _pair_server(

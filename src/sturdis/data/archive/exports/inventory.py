@@ -22,7 +22,6 @@ from sturdis.data.archive.exports import records, retention, storage
 from sturdis.data.archive.exports.chain_reader import ChainReader
 from sturdis.data.archive.exports.comparison import ServerComparison, compare
 from sturdis.data.archive.exports.journal import segments as journal
-from sturdis.data.archive.exports.ledger.lag import BackupCoverage
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
     DAMAGED_SUFFIX,
@@ -32,6 +31,7 @@ from sturdis.data.archive.exports.records import (
     MissedEvents,
     RecordedLoss,
 )
+from sturdis.data.archive.exports.review.lag import BackupCoverage
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
 from sturdis.data.archive.lease import ArchiverRecord

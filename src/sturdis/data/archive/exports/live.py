@@ -1,12 +1,13 @@
 """Reads live queue state with plain commands. Requires all masters to be reachable."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from sturdis.access.bullmq import discovery, events, queues
+from sturdis.access.bullmq import discovery, events, history, queues
 from sturdis.access.bullmq.reader import to_fields
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import keyspace
@@ -98,6 +99,27 @@ class PairedServer(Struct, frozen=True):
         with keyspace.using_database(conn := self.masters.get_connection(queue), queue.db):
             yield conn, queue
 
+    def get_live_name(self, exported: Queue) -> Queue:
+        """Return an exported queue's name on this server, with its database."""
+        db = self.pairing.get_comparison_db(exported.db or 0)
+        return Queue(exported.prefix, exported.name, db or None)
+
+    def read_states(self, names: Iterable[Queue]) -> dict[Queue, ExportQueueState]:
+        """Return the states of the exported queues that exist, under their exported names."""
+        states = {}
+        for name in names:
+            with self.select(name) as (conn, queue):
+                for state in read_states(
+                    conn, [queue], self.masters.get_master_name(queue)
+                ).values():
+                    states[name] = replace(state, db=name.db or 0)
+        return states
+
+    def has_markers(self, exported: Queue) -> bool:
+        """Return whether a restore or a repair has left markers in a queue."""
+        with self.select(exported) as (conn, queue):
+            return execute_pipeline(conn, [("EXISTS", queue.key(history.HISTORY_KEY))]) == [1]
+
 
 def pair_server(
     masters: Masters,
@@ -108,7 +130,7 @@ def pair_server(
 ) -> PairedServer:
     """Pair a server with the `chosen` queues, which default to the newest export's queues."""
     names = {
-        *_list_addresses(masters),
+        *list_addresses(masters),
         *_list_sentinel_names(sentinels),
         *(known_run_ids or read_run_ids(masters)),
     }
@@ -196,11 +218,20 @@ def require_complete(gaps: Sequence[str]) -> None:
 
 def read_progress(conn: RedisConnection, queue: Queue) -> QueueCounters:
     """Read a queue's counters. Its database must already be selected."""
-    (counter,) = execute_pipeline(conn, [("GET", queue.key("id"))])
     extent = events.read_extent(conn, queue)
+    # In this order, a restore that is not counted here has no earlier event than `extent.last`.
+    markers = queue.key(history.HISTORY_KEY)
+    reads = [
+        ("GET", queue.key("id")),
+        ("HLEN", markers),
+        ("HGET", markers, history.LAST_BATCH_FIELD),
+    ]
+    counter, marks, restored_ms = map(as_int, execute_pipeline(conn, reads))
     is_untrimmed = extent.is_untrimmed and bool(extent.first)
     return QueueCounters(
-        last_id=as_int(counter),
+        last_id=counter,
+        marks=marks,
+        restored_ms=restored_ms,
         first_event=extent.first,
         last_event=extent.last,
         events_added=extent.added,
@@ -283,12 +314,13 @@ def describe_migrating_queues(masters: Masters, names: Sequence[Queue]) -> Itera
 
 def list_source_addresses(server: ConnectedServer, masters: Masters) -> tuple[str, ...]:
     """Return the server's addresses. At least one survives a failover or resharding."""
-    names = _list_sentinel_names(server.sentinels) or _list_addresses(masters)
+    names = _list_sentinel_names(server.sentinels) or list_addresses(masters)
     scope = f" (database {masters.entry.db})" if masters.entry.has_explicit_db else ""
     return tuple(f"{name}{scope}" for name in dict.fromkeys(names))
 
 
-def _list_addresses(masters: Masters) -> list[str]:
+def list_addresses(masters: Masters) -> list[str]:
+    """Return the address of each master, without its scheme and credentials."""
     conns = (masters.entry, *masters.conns.values())
     return [str(conn.address.without_login()).partition("://")[2] for conn in conns]
 

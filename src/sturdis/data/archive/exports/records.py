@@ -71,6 +71,14 @@ class QueueCounters(Struct, frozen=True):
     """The stream's `entries-added` counter, or None if the server does not report it."""
     is_untrimmed: bool = False
     """Whether the stream is known never to have been trimmed."""
+    marks: int | None = None
+    """The number of fields in the queue's `sturdis:removed`, or None in older records."""
+    restored_ms: int = 0
+    """The time of the last batch that a restore has recorded there."""
+
+    def has_marks_of(self, earlier: "QueueCounters") -> bool:
+        """Return whether no restore or repair has written to the queue since an earlier reading."""
+        return (self.marks, self.restored_ms) == (earlier.marks, earlier.restored_ms)
 
     @property
     def created_ms(self) -> int:
@@ -139,13 +147,17 @@ class RecordedLoss(Struct, frozen=True):
     """The ID of the file containing the lost jobs, which a restore records on the server."""
     came_back: RestartDataState = ""
     reopened: tuple[Queue, ...] | None = None
-    """The queues in `back` that have orphans, which 0.6.0 missed or the undo of a repair left.
+    """The queues in `back` that 0.7.0 found to have orphans, or None if not checked.
 
-    They stay in `back`, so that their other jobs are not restored twice. None if not checked."""
+    The next comparison takes such a queue out of `back`, and settles its other jobs."""
     settled: tuple[SettledJobs, ...] | None = None
     """For each queue that is partly restored, the jobs that are done. None if not checked."""
+
     unconfirmed: tuple[Queue, ...] = ()
-    """The queues in which this export saw restored jobs, and a deletion that may be later."""
+    """The queues that 0.7.0 had yet to check again. The ledger checks all, and empties this."""
+    in_doubt: tuple[Queue, ...] | None = None
+    """The queues whose jobs may have been back and run, before a later flush or restart erased the
+    traces. None if an older version has recorded the loss."""
 
     @property
     def restored_queues(self) -> set[Queue]:
@@ -178,6 +190,7 @@ _DELETION_LABELS = {
     "drain": "a drain",
     "rollback": "a rollback",
     "eviction": "eviction",
+    "del": "a deleted key",
 }
 
 
@@ -185,7 +198,7 @@ class DeletionDetails(Struct, frozen=True, kw_only=True):
     """Details of a deletion that removed jobs before they completed."""
 
     kind: str
-    """A `ledger.verdicts.DeletionKind`, such as "flush" or "drain"."""
+    """A `causes.DeletionKind`, such as "flush" or "drain"."""
     base_ms: int
     """The time of the last export before the deletion."""
     noticed_ms: int
@@ -194,7 +207,7 @@ class DeletionDetails(Struct, frozen=True, kw_only=True):
     ran: tuple[int, ...] = ()
     """For each queue, the number of exported jobs that completed before the deletion."""
     flags_orphans: bool = False
-    """Whether the file sets `JobLine.was_orphaned`. See `orphans.OrphanIndex`."""
+    """Whether the file sets `JobLine.was_orphaned`, which 0.6.0 did not."""
 
 
 class MissedEvents(Struct, frozen=True):
@@ -232,7 +245,7 @@ class MissedEvents(Struct, frozen=True):
         if self.cause == "unsubscribed":
             return (
                 f"{note}. It is unknown whether jobs that left the queue then ran or were deleted. "
-                "If they were deleted, pass the queue to `restore --queue`"
+                "`archive missing` lists them"
             )
         return note
 

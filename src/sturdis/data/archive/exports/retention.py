@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.exports import chains
-from sturdis.data.archive.exports.ledger.verdicts import may_leave_orphans
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
     DELETION_SUFFIX,
@@ -24,6 +23,7 @@ from sturdis.data.archive.exports.records import (
     get_accepted_suffix,
     parse_object_time,
 )
+from sturdis.data.ledger.causes import may_leave_orphans
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.closed_losses import MAX_CLOSED_LOSSES, ClosedLoss, LossOutcome
 from sturdis.text.logs import Logger
@@ -129,7 +129,7 @@ def list_closed_losses(
                 outcome=outcome,
             )
         )
-    # `back` also lists the queues whose jobs a newer loss has taken over.
+    # The jobs of such a queue may have been restored, and then lost again.
     still_lost = {
         queue: loss.export_ms
         for loss in latest.values()

@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
-from sturdis.data.archive.rollbacks import UPTIME_ERROR_MS
+from sturdis.data.ledger.rollbacks import UPTIME_ERROR_MS
 from sturdis.model.bullmq.queues import Queue
 
 MAX_OVERLAP_SECONDS = 180.0

@@ -12,7 +12,7 @@ from sturdis.access.bullmq.export_file import TMPDIR_ADVICE, translate_write_err
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import get_job_key
 from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
-from sturdis.data.archive.rollbacks import identify_job
+from sturdis.data.ledger.rollbacks import identify_job
 from sturdis.data.restore.auto import jobs
 from sturdis.data.restore.queues.pauses import DEFAULT_PAUSE_VERSION
 from sturdis.model.bullmq import identity

@@ -1,7 +1,7 @@
 """Restores jobs lost in a restart to the live server, without prompting."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 from msgspec import Struct
@@ -26,7 +26,12 @@ from sturdis.data.restore.auto.decision import ServerProcessInfo
 from sturdis.data.restore.auto.jobs import RerunRisk
 from sturdis.data.restore.plan import Latest, parse_moment
 from sturdis.data.restore.queues import by_loss, pauses
-from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreRequest
+from sturdis.data.restore.queues.earlier_restores import recording_restore
+from sturdis.data.restore.queues.outcomes import (
+    QueueRestoreOptions,
+    QueueRestoreOutcome,
+    QueueRestoreRequest,
+)
 from sturdis.data.restore.queues.run import create_source, mark_restored
 from sturdis.errors import ServerError, TargetError
 from sturdis.model.auto_restore import AutoRestore
@@ -115,13 +120,11 @@ class AutoRestoreAttempt:
                 held = (outcome.queue for outcome in search_result.outcomes if outcome.pause_as)
                 record = replace(record, held=tuple(dict.fromkeys((*record.held, *held))))
                 restored_count = record.jobs + record.finished
-                record = self._restore_file(
-                    conn,
-                    split.urgent,
-                    split.urgent_summary,
-                    record,
-                    total=restored_count + split.jobs,
-                )
+                total = restored_count + split.jobs
+                with self._recording(conn, search_result.outcomes):
+                    record = self._restore_file(
+                        conn, split.urgent, split.urgent_summary, record, total
+                    )
                 mark_restored(conn, search_result.outcomes)
                 for outcome in search_result.outcomes:  # otherwise the loss stays unresolved
                     history.record_replaced_jobs(conn, outcome.queue, outcome.added_again)
@@ -151,6 +154,14 @@ class AutoRestoreAttempt:
             result = blocked.check(conn, record.queues)
             blocked.record(self._backup.store, conn, result)
         return result
+
+    def _recording(
+        self, conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]
+    ) -> AbstractContextManager[None]:
+        """Store a receipt, in case the server restarts again. The stream itself shows a restore."""
+        recorded = outcomes if self._backup.kind == "exports" else ()
+        # The backup process reports a location that it cannot write to.
+        return recording_restore(self._backup.store, self._server, recorded, lambda _: None, conn)
 
     @contextmanager
     def _guard_search(self) -> Iterator[Callable[[object], None]]:

@@ -12,7 +12,7 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import notices, rollbacks
+from sturdis.data.archive import notices
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import live
 from sturdis.data.archive.exports.run import ExportStoredNotice
@@ -22,6 +22,7 @@ from sturdis.data.archive.outdated import checking, reports, summaries
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.prune import DAY_MS
+from sturdis.data.ledger import rollbacks
 from sturdis.errors import SturdisError, TargetError, suppress_codes
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text.logs import Logger

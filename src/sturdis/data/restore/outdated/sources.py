@@ -8,26 +8,28 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import restore_file, rules
 from sturdis.access.bullmq.export_format import JobLine, QueueRecord
+from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import losses, segments
-from sturdis.data.archive.exports import live, storage
+from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.journal import segments as journal
-from sturdis.data.archive.exports.ledger import job_table
-from sturdis.data.archive.exports.ledger.job_table import JobTable
-from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.records import ExportRecord
+from sturdis.data.archive.exports.review.period import Period
 from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.ledger import lines, table
+from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent
 from sturdis.data.restore.queues.stream import make_temp_server_factory
-from sturdis.errors import ServerError
+from sturdis.errors import ServerError, suppress_codes
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
@@ -68,6 +70,7 @@ class BackupEnd(Struct, frozen=True, kw_only=True):
     offsets: range = range(0)
     """The restorable offsets before the end."""
     unread_jobs: frozenset[tuple[Queue, str]] = frozenset()
+    """The jobs whose state at the end is unknown."""
     followed_queues: frozenset[Queue] | None = None
     """In export mode, the queues without a gap in their change log."""
 
@@ -167,38 +170,53 @@ def read_from_exports(
 ) -> BackupEnd:
     """Apply the change log to the last export, up to the restart."""
     base = storage.read_record(store, int(report.point))
-    with temporary_database(job_table.SCHEMA) as database:
-        table = JobTable(database, base)
-        table.load(storage.read_lines(store, base, request.checkpoint))
-        end_ms = _replay_until_restart(store, table, report, request.checkpoint)
-        unread_jobs = set()
-        for name, entry in table.entries.items():
-            add(_iter_jobs(table, entry))
-            add(table.iter_metadata_lines(entry, is_removal=False))
+    with temporary_database(table.SCHEMA) as database:
+        period = Period(database, base)
+        ledger = period.ledger
+        period.load(storage.read_lines(store, base, request.checkpoint))
+        end_ms = _replay_until_restart(store, period, report, request.checkpoint)
+        unread_jobs = {*_iter_lost_jobs(store, base)}
+        for name, queue in ledger.queues.items():
+            add(_iter_jobs(ledger, queue))
+            add(lines.iter_metadata(ledger, queue))
             is_unread = f"line IS NULL AND NOT is_removed AND state NOT IN {FINISHED_STATES}"
-            unread_jobs |= {(name, to_text(job)) for (job,) in table.select(entry, "id", is_unread)}
+            unread_jobs |= {
+                (name, to_text(job)) for (job,) in ledger.select(queue, "id", is_unread)
+            }
     followed_queues = (
         name
-        for name, entry in table.entries.items()
-        if base.is_journaled and not any(gap.is_blind or gap.is_data_loss for gap in entry.gaps)
+        for name, queue in ledger.queues.items()
+        if base.is_journaled and not (queue.wipes or queue.is_blind_after(0))
     )
     return BackupEnd(
         since_ms=base.time_ms,
         time_ms=end_ms,
-        file=table.file,
-        last_events={name: entry.cursor for name, entry in table.entries.items()},
+        file=ledger.file,
+        last_events={name: queue.cursor for name, queue in ledger.queues.items()},
         unread_jobs=frozenset(unread_jobs),
         followed_queues=frozenset(followed_queues),
     )
 
 
+def _iter_lost_jobs(store: Store, base: ExportRecord) -> Iterator[tuple[Queue, str]]:
+    """Yield the jobs of open losses. Their absence from an export does not mean they ended."""
+    for loss in retention.list_unresolved_losses(base, storage.list_objects(store)):
+        with suppress_codes(*UNREADABLE_ERROR_CODES):
+            for line, _content in storage.read_lines(store, storage.read_loss_record(store, loss)):
+                if (
+                    isinstance(line, JobLine)
+                    and (name := restore_file.get_line_queue(line)) in loss.queues
+                ):
+                    yield from ((name, line.id), (name, Conflict.from_job(line).new_id))
+
+
 def _replay_until_restart(
-    store: Store, table: JobTable, report: RestartReport, checkpoint: Callable[[], None]
+    store: Store, period: Period, report: RestartReport, checkpoint: Callable[[], None]
 ) -> int:
     """Return the time of the last change. A queue's log ends at its first gap after the restart."""
-    end_ms = table.base.time_ms
+    end_ms = period.base.time_ms
     interrupted: set[Queue] = set()
-    for segment in journal.read(store, journal.list_since(store, table.base.time_ms)):
+    for segment in journal.read(store, journal.list_since(store, period.base.time_ms)):
         checkpoint()
         blocks = []
         for block in segment.blocks:
@@ -211,17 +229,17 @@ def _replay_until_restart(
         if segment.time_ms < report.restart_ms:
             end_ms = max(end_ms, segment.time_ms)
         if blocks or segment.time_ms < report.restart_ms:
-            table.replay(replace(segment, blocks=blocks))
+            period.replay(replace(segment, blocks=blocks))
         else:
-            table.segments.add(segment.name)
+            period.segments.add(segment.name)
     return end_ms
 
 
-def _iter_jobs(table: JobTable, entry: QueueEntry) -> Iterator[JobLine]:
-    condition = "NOT is_removed AND NOT is_displaced AND state != ? ORDER BY step, serial"
-    rows = table.select(entry, "serial, state, event, detail", condition, job_table.SUPERSEDED)
+def _iter_jobs(ledger: table.Ledger, queue: QueueHistory) -> Iterator[JobLine]:
+    condition = "NOT is_removed AND NOT is_displaced AND state != ? ORDER BY changed, serial"
+    rows = ledger.select(queue, "serial, state, event, detail", condition, table.SUPERSEDED)
     for serial, state, event, result in rows:
-        job = table.get_job(entry, serial)
+        job = lines.get_job(ledger, queue, serial)
         if job and state == "completed" and job.state != state:  # such jobs are not read again
             finished_on = str(event_sort_key(event)[0])
             outcome = {"finishedOn": finished_on, "returnvalue": to_text(result or b"null")}

@@ -28,7 +28,7 @@ def select_losses(status: BackupStatus, typed: Sequence[str]) -> list[OpenLoss]:
     Raises:
         UsageError: `usage` if an ID does not match any unresolved loss.
     """
-    available = [*status.losses, *status.quiet, *filter(None, [status.suspected])]
+    available = [*status.losses, *status.quiet, *status.presumed, *filter(None, [status.suspected])]
     selected_losses: dict[OpenLoss, None] = {}
     for name in typed:
         if name == ALL_LOSSES:
@@ -73,7 +73,7 @@ def build_loss_request(loss: OpenLoss, request: QueueRestoreRequest) -> QueueRes
             request, queues=(), wanted=restore_point, eviction=evictions.get_time_range(loss)
         )
     queues = dict.fromkeys(Queue(queue.prefix, queue.name) for queue in loss.named_queues)
-    return replace(request, queues=[*queues], wanted=restore_point, only=True)
+    return replace(request, queues=[*queues], wanted=restore_point, only=True, is_by_id=True)
 
 
 def _unknown_loss_error(

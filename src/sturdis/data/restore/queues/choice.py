@@ -4,6 +4,7 @@ Bulk deletions include flushes and drains. The change log records job changes be
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import cached_property, partial
 from itertools import chain, islice
@@ -15,8 +16,6 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.ledger import bulk_deletions
-from sturdis.data.archive.exports.ledger.recording import LossFindings
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
     MAX_DELETIONS_PER_EXPORT,
@@ -26,6 +25,8 @@ from sturdis.data.archive.exports.records import (
     RecordedLoss,
     get_accepted_suffix,
 )
+from sturdis.data.archive.exports.review import run as review
+from sturdis.data.archive.exports.review.findings import LossFindings
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.pairing import DatabasePairing
 from sturdis.data.archive.stores import listings
@@ -69,6 +70,7 @@ class ExportDeletionFinder:
         names: The queues to search for, or empty for all queues.
         scratch: Temporary storage for deletions that the backup has not recorded.
         sentinels: The Sentinels used to locate the server, if any.
+        is_by_id: Whether the user has passed a loss's ID, which alone selects presumed runs.
     """
 
     def __init__(
@@ -78,7 +80,10 @@ class ExportDeletionFinder:
         names: Sequence[Queue],
         scratch: Store,
         sentinels: Sentinels | None = None,
+        *,
+        is_by_id: bool = False,
     ) -> None:
+        self._is_by_id = is_by_id
         self._store = store
         self._conn = conn
         self._names = names
@@ -112,15 +117,19 @@ class ExportDeletionFinder:
         ]
         return _build_choice(DeletionSelection(evictions))
 
-    def get_loss_part(self, loss: RecordedLoss) -> ExportPart:
-        """Return the export file for an unresolved loss, limited to the queues still missing."""
-        for deletion in self._list_candidates(loss.export_ms, loss.export_ms, is_searching=False):
-            if deletion.time_ms == loss.export_ms and (part := deletion.part):
-                missing = [state for state in part.queues if state.name in loss.queues]
-                return replace(part, queues=missing)
-        return ExportPart(
-            storage.read_loss_record(self._store, loss), ()
-        )  # the loss is in another database
+    def list_loss_parts(self, losses: Sequence[RecordedLoss]) -> list[ExportPart]:
+        """Return the files of unresolved losses, limited to the queues that still lack jobs."""
+        queues: dict[int, set[Queue]] = defaultdict(set)
+        for loss in losses:
+            queues[loss.export_ms].update(loss.queues)
+        since_ms = min(queues, default=self._newest_export.time_ms)
+        until_ms = max(queues, default=0)
+        candidates = self._list_candidates(since_ms, until_ms, is_searching=False) if losses else ()
+        return [
+            replace(part, queues=[state for state in part.queues if state.name in names])
+            for deletion in candidates
+            if (part := deletion.part) and (names := queues.get(deletion.time_ms))
+        ]
 
     def find_last_export_before(self, time_ms: int) -> int | None:
         """Return the start time of the last export completed by `time_ms`, or None."""
@@ -225,9 +234,9 @@ class ExportDeletionFinder:
         """The deletions detected since the newest export."""
         with Masters(self._conn) as masters:
             server = live.PairedServer(masters, self._pairing)
-            return bulk_deletions.record_since_export(
-                self._store, self._newest_export, server, into=self._temp_store
-            )
+            losses = retention.list_recorded_losses(self._newest_export, self.listing)
+            request = review.Review(self._store, server, self._temp_store, losses, self.listing)
+            return review.compare_with_server(request, self._newest_export)
 
     def _list_candidates(
         self, since_ms: int | None, until_ms: float = math.inf, *, is_searching: bool = True
@@ -237,7 +246,7 @@ class ExportDeletionFinder:
         Stored records after `until_ms` are not read.
         """
         newest = self._newest_export
-        current_losses = self._recent_findings.reconcile_losses(newest.losses, newest.losses)
+        current_losses = (*newest.losses, *self._recent_findings.earlier)
         losses = {
             loss.export_ms: loss for loss in current_losses if self.listing.has_loss_record(loss)
         }
@@ -250,11 +259,8 @@ class ExportDeletionFinder:
             record = listings.read_once(self._store, ("deletion", time_ms), read)
             candidates.append(self._candidate_from_record(record, losses.get(time_ms), None))
         legacy_losses = (loss for loss in losses.values() if not loss.noticed_ms)
-        candidates += (
-            self._candidate_from_legacy_loss(loss)
-            for loss in legacy_losses
-            if loss.export_ms >= (since_ms or 0)
-        )
+        for loss in (loss for loss in legacy_losses if loss.export_ms >= (since_ms or 0)):
+            candidates += self._candidates_from_legacy_loss(loss)
         if is_searching:
             candidates += self._compare_legacy_exports(since_ms, {*losses, *stored})
         affected = [
@@ -274,25 +280,20 @@ class ExportDeletionFinder:
     def _candidate_from_record(
         self, record: ExportRecord, loss: RecordedLoss | None, store: Store | None
     ) -> DeletionCandidate:
-        assert record.accident is not None  # noqa: S101
-        part = ExportPart(record, self._filter_queues(record), store=store)
-        deletion = record.accident
-        return self._build_candidate(
-            part, loss, deletion.kind, base_ms=deletion.base_ms, noticed_ms=deletion.noticed_ms
-        )
+        return self._build_candidate(ExportPart(record, self._filter_queues(record), store), loss)
 
-    def _candidate_from_legacy_loss(self, loss: RecordedLoss) -> DeletionCandidate:
-        next_ms = next(
-            (time_ms for time_ms in self.listing.times if time_ms > loss.export_ms), None
-        )
-        part = self._legacy.read_loss(loss, next_ms)
-        return self._build_candidate(
-            part, loss, selection.LEGACY_DELETION_KIND, loss.export_ms, noticed_ms=next_ms or 0
-        )
+    def _candidates_from_legacy_loss(self, loss: RecordedLoss) -> list[DeletionCandidate]:
+        with Masters(self._conn) as masters:
+            server = live.PairedServer(masters, self._pairing)
+            findings = self._legacy.compare_loss(server, loss.export_ms, self.listing.times)
+        # Its settled jobs are numbered by the export, and not by these files.
+        loss = replace(loss, settled=())
+        return [
+            self._candidate_from_record(record, loss if number == 0 else None, self._temp_store)
+            for number, record in enumerate(findings.accidents)
+        ]
 
-    def _build_candidate(
-        self, part: ExportPart, loss: RecordedLoss | None, kind: str, base_ms: int, noticed_ms: int
-    ) -> DeletionCandidate:
+    def _build_candidate(self, part: ExportPart, loss: RecordedLoss | None) -> DeletionCandidate:
         time_ms = part.record.time_ms
         names = {state.name for state in part.queues}
         accepted = {
@@ -309,12 +310,14 @@ class ExportDeletionFinder:
         missing = (
             retention.get_missing_queues(loss, self.listing) if loss and not is_accepted else ()
         )
-        if loss and not part.store:
+        if loss:
+            undone = frozenset(loss.restored_queues)
             part = replace(
                 part,
-                undone=frozenset(loss.back),
-                reopened=loss.reopened or (),
+                undone=undone,
+                is_undone=not missing,
                 settled=loss.settled or (),
+                in_doubt=loss.in_doubt,
             )
         open_jobs = sum(count_unfinished(state.counts) for state in part.queues)
         return DeletionCandidate(
@@ -324,11 +327,11 @@ class ExportDeletionFinder:
             is_deletion=bool(lost),
             is_major=bool(loss and lost and loss.is_major),
             is_open=not lost.isdisjoint(missing),
-            is_quiet=bool(quiet),
+            is_quiet=bool(quiet) and bool(part.deletion.kind or self._is_by_id),
             is_accepted=is_accepted,
-            kind=kind,
-            base_ms=base_ms,
-            noticed_ms=noticed_ms,
+            kind=part.deletion.kind,
+            base_ms=part.deletion.base_ms,
+            noticed_ms=part.deletion.noticed_ms,
             part=part,
         )
 

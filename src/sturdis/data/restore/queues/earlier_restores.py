@@ -1,7 +1,7 @@
 """Keeps a restore from repeating an earlier one that neither the server nor the backup shows."""
 
 import secrets
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Literal
@@ -15,12 +15,13 @@ from sturdis.access.local import clock
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import receipts, rollbacks
+from sturdis.data.archive import receipts
 from sturdis.data.archive.exports import live
 from sturdis.data.archive.exports.records import ServerCounters
 from sturdis.data.archive.losses import RestoreMarkers
 from sturdis.data.archive.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.ledger import rollbacks
 from sturdis.data.restore.queues.flush_baseline import FlushBaseline
 from sturdis.data.restore.queues.outcomes import BlindSpot, QueueRestoreOutcome, RestoreDoubts
 from sturdis.errors import ArchiveError, SturdisError
@@ -69,10 +70,14 @@ class EarlierRestores:
         """Return whether the server's uptime shows that it started after a time."""
         return self._started_ms - rollbacks.UPTIME_ERROR_MS > time_ms
 
-    def find_blind_spot(self, noticed_ms: int, known: FlushBaseline) -> BlindSpot | None:
-        """Return why a restore since a time may have left no trace, if the backup missed it."""
+    def may_be_wiped(self, noticed_ms: int, known: FlushBaseline) -> bool:
+        """Return whether the server may have been restarted or flushed since a time."""
+        return self.has_restarted_since(noticed_ms) or known.may_lack_flush(self._counters)
+
+    def find_blind_spot(self, *, was_wiped: bool) -> BlindSpot | None:
+        """Return why a restore may have left no trace, if the backup missed it."""
         # A restore by 0.6.0 has stored no receipt, and a restart or a flush erases the markers.
-        if self.has_restarted_since(noticed_ms) or known.may_lack_flush(self._counters):
+        if was_wiped:
             return "wiped"
         return "no_receipt" if self._is_read_only or self._has_unreadable_receipt else None
 
@@ -97,7 +102,9 @@ class EarlierRestores:
         matches = [
             receipt
             for receipt, part in self._list_receipts(queue)
+            # The ledger has already judged the job by the restores up to `restored_ms`.
             if part.has_job(to_bytes(job.id), timestamp, lost_ms)
+            and receipt.time_ms > job.restored_ms
         ]
         if not (matches or blind_spot):
             return "none"
@@ -123,8 +130,7 @@ class EarlierRestores:
     def _has_markers(self, receipt: RestoreReceipt, part: QueueReceipt, queue: Queue) -> bool:
         with Masters(self._conn) as masters:
             stage = history.read_restore_stage(masters.get_connection(queue), queue, receipt.token)
-        # The server may have restarted from a snapshot that was saved during the restore.
-        return stage == "ended" or (stage == "begun" and part.jobs is None)
+        return part.has_markers(stage)
 
     def _is_same_server(self, receipt: RestoreReceipt) -> bool:
         has_same_process = bool(receipt.run_id) and receipt.run_id == self._run_id
@@ -149,7 +155,11 @@ def recording_restore(
 
     A backup that cannot be written does not stop the restore. `warn` is called with its error.
     """
-    _record_obliterates(conn, outcomes)
+    with Masters(conn) as masters:  # raising the ID counter may erase the only proof of a loss
+        for queue, file in (
+            (outcome.queue, file) for outcome in outcomes for file in outcome.unrecorded_files
+        ):
+            history.record_deletion(masters.get_connection(queue), queue, file, clock.now_ms())
     writer = _ReceiptWriter(store, [outcome for outcome in outcomes if outcome.lost_period])
     try:
         writer.start(conn, get_target_name(server))
@@ -161,15 +171,6 @@ def recording_restore(
         # Without its list of jobs, the receipt applies to all jobs of the loss.
         with suppress(SturdisError, RefusedError):
             writer.finish(server)
-
-
-def _record_obliterates(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
-    """Keep the evidence of an unobserved obliterate, which raising the ID counter would erase."""
-    with Masters(conn) as masters:
-        for outcome in outcomes:
-            for file in outcome.obliterated_files:
-                master = masters.get_connection(outcome.queue)
-                history.record_obliterate(master, outcome.queue, file)
 
 
 class _ReceiptWriter:
@@ -186,18 +187,14 @@ class _ReceiptWriter:
         if not self._outcomes:
             return
         with Masters(conn) as masters:
-            for queue in (outcome.queue for outcome in self._outcomes):
-                master = masters.get_connection(queue)
-                if history.record_restore_stage(master, queue, self._token, "begun"):
-                    self._queues_with_token.add(queue)
-        parts = (
-            QueueReceipt(
-                queue=_resolve_database(conn, outcome.queue),
-                lost_since_ms=outcome.lost_period[0],
-                lost_until_ms=outcome.lost_period[-1],
-            )
-            for outcome in self._outcomes
-        )
+            parts = [
+                self._begin_queue(
+                    masters.get_connection(outcome.queue),
+                    outcome,
+                    _resolve_database(conn, outcome.queue),
+                )
+                for outcome in self._outcomes
+            ]
         receipt = RestoreReceipt(
             token=self._token,
             time_ms=clock.now_ms(),
@@ -207,6 +204,18 @@ class _ReceiptWriter:
         )
         receipts.save(self._store, receipt)
         self._receipt = receipt
+
+    def _begin_queue(
+        self, conn: RedisConnection, outcome: QueueRestoreOutcome, name: Queue
+    ) -> QueueReceipt:
+        if history.record_restore_stage(conn, outcome.queue, self._token, "begun"):
+            self._queues_with_token.add(outcome.queue)
+        return QueueReceipt(
+            queue=name,
+            lost_since_ms=outcome.lost_period[0],
+            lost_until_ms=outcome.lost_period[-1],
+            event=history.publish_restore(conn, outcome.queue) if outcome.publishes_event else "",
+        )
 
     def finish(self, server: ConnectedServer) -> None:
         if self._receipt is None:
@@ -225,7 +234,7 @@ class _ReceiptWriter:
     ) -> frozenset[str] | None:
         """Return the jobs that were written, or None if the server has lost their markers."""
         queue = outcome.queue
-        marked = (job for file in outcome.files for job in _iter_marked_jobs(conn, queue, file))
+        marked = _iter_marked_jobs(conn, queue, outcome.files)
         jobs = frozenset(receipts.digest_job(*job) for job in marked)
         has_token = history.read_restore_stage(conn, queue, self._token) is not None
         if has_token:
@@ -234,12 +243,16 @@ class _ReceiptWriter:
 
 
 def _iter_marked_jobs(
-    conn: RedisConnection, queue: Queue, file: str
+    conn: RedisConnection, queue: Queue, files: Collection[str]
 ) -> Iterator[tuple[bytes, int]]:
-    """Return the ID and timestamp of each job that the server has restored from a file."""
+    """Yield the ID and timestamp of each job that the server has restored from these files."""
     with keyspace.using_database(conn, queue.db):
-        fields = history.read_restore_markers(conn, queue, file)
-    return RestoreMarkers().read(fields.items())
+        fields = history.read_all(conn, queue)
+    for file in files:
+        yield from RestoreMarkers().read(history.filter_markers(fields, file))
+    # A job that was restored as failed has no marker.
+    for batch in (batch for batch in history.parse_batches(fields) if batch.file in files):
+        yield from ((job, as_int(added)) for job, added, state in batch.jobs if state == "failed")
 
 
 def could_have_started(job: JobLine, now_ms: int) -> bool:

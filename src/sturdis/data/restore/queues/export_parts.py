@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
-from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
+from sturdis.data.archive.exports.records import DeletionDetails, ExportQueueState, ExportRecord
 from sturdis.data.archive.exports.settled import SettledJobs
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues.flush_baseline import FlushBaseline
@@ -16,42 +16,41 @@ from sturdis.model.bullmq.text import to_bytes
 
 
 class ExportPart(Struct, frozen=True):
-    """A saved deletion or export, and the queues to restore from it."""
+    """A recorded deletion, and the queues to restore from it."""
 
     record: ExportRecord
     queues: Sequence[ExportQueueState]
-    following: ExportRecord | None = None
-    """The next export, or None for a saved deletion. Jobs that appear in it were not lost."""
     store: Store | None = None
     """Temporary storage for the file, if the backup has not recorded the deletion yet."""
     is_named: bool = False
     """Whether the user selected this part, which also restores jobs missing for no known reason."""
     undone: frozenset[Queue] = frozenset()
     """Queues that these jobs were previously restored to."""
-    reopened: Collection[Queue] = ()
-    """The queues in `undone` whose orphans were not restored."""
+    is_undone: bool = False
+    """Whether no queue is left to restore."""
+    in_doubt: Collection[Queue] | None = None
+    """See `RecordedLoss.in_doubt`."""
     settled: Sequence[SettledJobs] = ()
-    """The jobs that were previously restored, in queues that still lack others."""
+    """The jobs that have been seen since, in queues that still lack others."""
 
     @property
-    def base_ms(self) -> int:
-        """The time of the last export before the jobs were lost."""
-        return self.record.accident.base_ms if self.record.accident else self.record.time_ms
+    def deletion(self) -> DeletionDetails:
+        """What the record says about the deletion."""
+        assert self.record.accident is not None  # noqa: S101
+        return self.record.accident
 
     @property
     def known_flushes(self) -> FlushBaseline:
         """The server's flushes up to the time at which the loss was noticed."""
         record = self.record
         # 0.6.0 stored no count with a deletion.
-        is_uncounted = not record.accident or (
-            record.accident.kind == "flush" and not record.flushes
-        )
+        is_uncounted = self.deletion.kind == "flush" and not record.flushes
         return FlushBaseline(record.flushes or 0, is_uncounted, record.total_commands or 0)
 
     def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
-        deletion = self.record.accident
-        if deletion and not policy.removed:
+        deletion = self.deletion
+        if not policy.removed:
             # The application removed these jobs one by one.
             if deletion.kind == "remove":
                 return set()

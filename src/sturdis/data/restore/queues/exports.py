@@ -1,8 +1,7 @@
 """Finds lost jobs in a backup in export mode, and writes them to a file for restoring.
 
-Jobs are read from the file saved for a bulk deletion, or from a full export if an older version of
-Sturdis detected the loss. Jobs that are already back on the server are skipped. See
-docs/backup-reference.md#exports.
+Jobs are read from the file saved for a bulk deletion. Those that are already back on the server
+are skipped. See docs/backup-reference.md#exports.
 """
 
 import shutil
@@ -22,7 +21,6 @@ from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import storage
-from sturdis.data.archive.exports.orphans import OrphanIndex
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues.earlier_restores import EarlierRestores
@@ -57,7 +55,7 @@ def export_lost_jobs(
     """
     outcomes: dict[Queue, QueueRestoreOutcome] = {}
     if earlier and parts:
-        earlier.load(min(part.base_ms for part in parts))
+        earlier.load(min(part.deletion.base_ms for part in parts))
     with (
         temporary_folder("undo") as folder,
         Masters(conn) as masters,
@@ -68,8 +66,6 @@ def export_lost_jobs(
         for number, part in enumerate(parts):
             output = folder / f"{number}.jsonl"
             is_needed = bool(part.get_queues_to_restore(options.policy))
-            if part.following:
-                _mark_seen(newer, _fetch(store, part.following, folder))
             try:
                 source = _fetch(part.store or store, part.record, folder)
             except ArchiveError as error:
@@ -84,7 +80,6 @@ def export_lost_jobs(
                     options,
                     newer=newer,
                     outcomes=outcomes,
-                    orphans=OrphanIndex(store, part.record),
                     earlier=earlier,
                 )
                 comparison.write(store, source, output)
@@ -124,15 +119,13 @@ def _fetch(store: Store, record: ExportRecord, folder: Path) -> Path:
     return path
 
 
-def _mark_seen(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
+def _mark_seen(seen: SeenJobs, path: Path, names: set[Queue]) -> None:
     for _offset, line in restore_file.iter_queue_lines(path):
         if isinstance(line, JobLine) and (
             line.state == ORPHANED or stuck.has_unknown_children(line)
         ):
             continue  # damaged by a deletion, so only an older file has its state or children
-        if isinstance(line, JobLine | SchedulerLine) and (
-            names is None or get_line_queue(line) in names
-        ):
+        if isinstance(line, JobLine | SchedulerLine) and get_line_queue(line) in names:
             seen.add(line)
 
 

@@ -90,6 +90,7 @@ class ExportsSource:
                 names=request.queues,
                 scratch=temp_store,
                 sentinels=request.sentinels,
+                is_by_id=request.is_by_id,
             )
             with encryption.annotate_search_errors(unopened):
                 if request.eviction:
@@ -112,8 +113,8 @@ class ExportsSource:
             since_ms=selection.since_ms,
             start_ms=chooser.listing.times[0],
             end_ms=chooser.listing.times[-1],
-            exports=[part.base_ms for part in parts],
-            accidents=[part.record.accident for part in parts if part.record.accident],
+            exports=[part.deletion.base_ms for part in parts],
+            accidents=[part.deletion for part in parts],
             exported_queues={state.name for part in selection.parts for state in part.queues},
             is_journaled=chooser.is_journaled,
             unopened=unopened,
@@ -158,7 +159,7 @@ class ExportsSource:
                 f"{since}."
             )
             yield "Bull does not report removals, so jobs cancelled since then are restored too."
-        if found.exports and (not found.is_journaled or len(found.accidents) < len(found.exports)):
+        if found.exports and not found.is_journaled:
             time_ms = min(found.exports)
             age = units.format_duration((clock.now_ms() - time_ms) / 1000)
             yield f"Using the export from {times.format_utc_and_local(time_ms)} ({age} ago)."

@@ -1,14 +1,13 @@
 """Finds bulk deletions in exports from 0.2.0 and earlier, which did not record them."""
 
 from collections.abc import Callable, Container, Iterator, Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 
 from sturdis.data.archive.exports import live, storage
-from sturdis.data.archive.exports.ledger import bulk_deletions
-from sturdis.data.archive.exports.ledger.recording import LossFindings, ObservedServerState
-from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord, RecordedLoss
+from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
+from sturdis.data.archive.exports.review import run as review
+from sturdis.data.archive.exports.review.findings import Census, LossFindings
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.restore.queues.export_parts import ExportPart
 from sturdis.errors import ArchiveError
 
 # Limits on the search when no time is specified.
@@ -17,7 +16,7 @@ MAX_COMPARED_BYTES = 64 << 20
 
 
 class LegacyExportSearch:
-    """Reads the losses of such exports, and compares the exports with each other.
+    """Lets the ledger compare such exports with each other.
 
     Args:
         store: The backup location.
@@ -37,22 +36,6 @@ class LegacyExportSearch:
         self.unsearched_ms = 0
         """Exports older than this time were not searched."""
 
-    def read_loss(self, loss: RecordedLoss, next_ms: int | None) -> ExportPart:
-        """Return what to restore for a loss, whose record refers to the preceding export."""
-        record = storage.read_record(self._store, loss.export_ms)
-        affected = set(loss.queues)
-        locations = {(state.db, state.master) for state in record.queues if state.name in affected}
-        for state in record.queues if loss.is_major else ():
-            # The record misses a flush of an empty queue, or of a Bull queue that was refilled.
-            if (state.db, state.master) in locations and not (
-                state.jobs and state.progress.last_event
-            ):
-                affected.add(state.name)
-        later = [] if next_ms is None else [next_ms]
-        next_export = next(storage.iter_newest_records(self._store, later), None)
-        states = [state for state in self._filter_queues(record) if state.name in affected]
-        return ExportPart(record, states, next_export)
-
     def compare_exports(
         self,
         server: live.PairedServer,
@@ -65,17 +48,10 @@ class LegacyExportSearch:
         size = 0
         compared_count = 0
         for after, before in pairwise(storage.iter_newest_records(self._store, times)):
-            later = ObservedServerState(
-                time_ms=after.time_ms,
-                end_ms=after.time_ms + after.took_ms,
-                queues={state.name: state for state in after.queues},
-                counters=after.counters,
-                previous_ms=before.time_ms,
-                only_db=server.pairing.from_db,
-            )
+            later = _describe_census(server, before, after)
             states_in_scope = self._filter_queues(before)
             if before.time_ms in known_times or all(
-                bulk_deletions.is_unchanged(state, later) for state in states_in_scope
+                review.is_unchanged(state, later) for state in states_in_scope
             ):
                 continue
             if is_limited and (compared_count >= MAX_COMPARED_EXPORTS or size > MAX_COMPARED_BYTES):
@@ -83,19 +59,44 @@ class LegacyExportSearch:
                 return
             size += before.size
             compared_count += 1
-            lines = (line for line, _content in storage.read_lines(self._store, after))
             try:
-                findings = bulk_deletions.record_between_exports(
-                    self._store,
-                    base=before,
-                    later=later,
-                    lines=lines,
-                    server=server,
-                    into=self._scratch,
-                )
+                findings = self._compare(server, before, after)
             except ArchiveError as error:
                 if error.code != "archive.damaged":
                     raise
                 self.unsearched_ms = self.unsearched_ms or after.time_ms
             else:
                 yield findings
+
+    def compare_loss(
+        self, server: live.PairedServer, time_ms: int, times: Sequence[int]
+    ) -> LossFindings:
+        """Return the deletions of a loss, which is named after the export before it."""
+        before = storage.read_record(self._store, time_ms)
+        later_times = (later_ms for later_ms in times if later_ms > time_ms)
+        records = (storage.iter_newest_records(self._store, [later_ms]) for later_ms in later_times)
+        after = next(chain.from_iterable(records))  # at least the export that lists the loss
+        return self._compare(server, before, after)
+
+    def _compare(
+        self, server: live.PairedServer, before: ExportRecord, after: ExportRecord
+    ) -> LossFindings:
+        return review.compare_with_export(
+            review.Review(self._store, server, self._scratch, is_historical=True),
+            before,
+            _describe_census(server, before, after),
+            lambda: (line for line, _content in storage.read_lines(self._store, after)),
+        )
+
+
+def _describe_census(
+    server: live.PairedServer, before: ExportRecord, after: ExportRecord
+) -> Census:
+    return Census(
+        time_ms=after.time_ms,
+        end_ms=after.time_ms + after.took_ms,
+        queues={state.name: state for state in after.queues},
+        counters=after.counters,
+        previous_ms=before.time_ms,
+        only_db=server.pairing.from_db,
+    )

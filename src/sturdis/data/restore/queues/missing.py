@@ -44,6 +44,10 @@ class LossInterval(Struct, frozen=True):
     until_ms: int
     """Time when the backup resumed. Equal to `since_ms` for a deletion."""
     cause: str = "restart"
+    raises_alert: bool = True
+    """False if the jobs have probably run, or were removed on purpose."""
+    point: str = ""
+    """In export mode, the restore point that names the loss."""
 
 
 class MissingRequest(Struct, frozen=True):
@@ -85,8 +89,11 @@ class MissingJobsReport(Struct, frozen=True):
 
     @property
     def has_missing(self) -> bool:
-        """Whether any job or scheduler is missing, or `archive status` reports a loss."""
-        return bool(self.ids or self.schedulers or self.losses or self.problems)
+        """Whether any job or scheduler is lost, or `archive status` reports a loss."""
+        has_lost_jobs = any(group.gap.raises_alert for group in self.ids)
+        return bool(
+            has_lost_jobs or self.losses or self.problems or (self.schedulers and not self.ids)
+        )
 
 
 def search(

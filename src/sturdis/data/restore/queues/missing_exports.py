@@ -1,14 +1,20 @@
 """Implements `archive missing` for backups in export mode."""
 
-from collections.abc import Container
+from collections import Counter
+from collections.abc import Container, Sequence
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from sturdis.access.bullmq import restore_file, scripts
 from sturdis.access.bullmq.export_format import JobLine, QueueRecord, SchedulerLine
+from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.data.archive.exports import inventory, storage
 from sturdis.data.archive.exports.records import RecordedLoss
+from sturdis.data.archive.exports.settled import get_settled_jobs
+from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues import exports
@@ -21,9 +27,12 @@ from sturdis.data.restore.queues.missing import (
     MissingJobsReport,
     MissingRequest,
 )
-from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, SearchResult
+from sturdis.data.restore.queues.outcomes import (
+    QueueRestoreOptions,
+    QueueRestoreOutcome,
+    SearchResult,
+)
 from sturdis.errors import UsageError
-from sturdis.model.bullmq.queues import Queue
 
 
 def search(
@@ -36,7 +45,7 @@ def search(
         SturdisError: Same as a queue restore.
     """
     status = inventory.check_status(store, server)
-    losses = [loss for loss in status.held if loss.is_major]
+    losses = [*status.held, *status.quiet]
     problems = status.problems[len(status.faults) :]
     if server is None:
         if path:
@@ -49,8 +58,8 @@ def search(
                 why=why,
                 do="add the address to the command",
             )
-        parts = [ExportPart(storage.read_loss_record(store, loss), ()) for loss in losses]
-        return MissingJobsReport(*_collect_lost_ids(store, losses, parts, None), problems=problems)
+        return _build_report(store, losses, _read_parts(store, losses), None, problems)
+
     with (
         temporary_folder("missing") as folder,
         server.link() as conn,
@@ -63,25 +72,46 @@ def search(
             scratch=FolderStore(str(folder / "new")),
             sentinels=server.sentinels,
         )
-        parts = [chooser.get_loss_part(loss) for loss in losses]
-        lost_path = folder / "lost.jsonl"
-        outcomes = exports.export_lost_jobs(
-            store,
-            parts=parts[::-1],
-            conn=conn,
-            path=lost_path,
-            options=QueueRestoreOptions(request.policy),
-        )
-        missing_keys = {
-            _get_line_key(line) for _offset, line in restore_file.iter_queue_lines(lost_path)
-        }
-        ids, schedulers = _collect_lost_ids(store, losses, parts, missing_keys)
-        saved_count = None
-        if path and (ids or schedulers):
+        parts = chooser.list_loss_parts(losses)
+        major_times = {loss.export_ms for loss in losses if loss.is_major}
+
+        def write(
+            file: Path, policy: RestorePolicy, *, is_named: bool
+        ) -> list[QueueRestoreOutcome]:
+            selected = [
+                replace(part, is_named=is_named)
+                for part in reversed(parts)
+                if is_named or policy.removed or part.record.time_ms in major_times
+            ]
+            options = QueueRestoreOptions(policy, again=is_named)
+            return exports.export_lost_jobs(store, selected, conn, file, options)
+
+        # A job that has probably run is listed, but only saved on request.
+        lost_path, listed_path = folder / "lost.jsonl", folder / "listed.jsonl"
+        outcomes = write(lost_path, request.policy, is_named=False)
+        was_restored = any(outcome.jobs["restored_before"] for outcome in outcomes)
+        if all(loss.is_major for loss in losses) and not was_restored:
+            listed_path = lost_path
+        else:
+            write(listed_path, request.policy, is_named=True)
+        lines = (line for _offset, line in restore_file.iter_queue_lines(listed_path))
+        report = _build_report(store, losses, parts, {*map(_get_line_key, lines)}, problems)
+        saved = restore_file.iter_queue_lines(lost_path) if path else ()
+        kinds = Counter(line.kind for _offset, line in saved)
+        if path and (kinds["job"] or kinds["scheduler"]):
             exports.save(lost_path, path)
-            saved_count = sum(map(len, ids.values()))
-    search_result = SearchResult(outcomes=outcomes, start_ms=0, end_ms=0)
-    return MissingJobsReport(ids, schedulers, search_result, saved_count, problems=problems)
+            report = replace(report, saved=kinds["job"])
+    return replace(report, found=SearchResult(outcomes=outcomes, start_ms=0, end_ms=0))
+
+
+def _read_parts(store: Store, losses: Sequence[RecordedLoss]) -> list[ExportPart]:
+    parts = []
+    for loss in losses:
+        record = storage.read_loss_record(store, loss)
+        parts.append(
+            ExportPart(record, [state for state in record.queues if state.name in loss.queues])
+        )
+    return parts
 
 
 def _get_line_key(line: QueueRecord) -> tuple[object, ...]:
@@ -89,33 +119,45 @@ def _get_line_key(line: QueueRecord) -> tuple[object, ...]:
     return restore_file.get_line_queue(line), getattr(line, "id", ""), timestamp
 
 
-def _collect_lost_ids(
+def _build_report(
     store: Store,
-    losses: list[RecordedLoss],
-    parts: list[ExportPart],
+    losses: Sequence[RecordedLoss],
+    parts: Sequence[ExportPart],
     missing_keys: Container[object] | None,
-) -> tuple[dict[MissingJobsKey, list[str]], dict[Queue, list[str]]]:
-    """Return the IDs of lost jobs and schedulers, optionally only those still missing."""
-    ids: dict[MissingJobsKey, list[str]] = {}
-    schedulers: dict[Queue, list[str]] = {}
-    for loss, part in zip(losses, parts, strict=True):
-        time_ms = loss.noticed_ms or loss.export_ms
-        gap = LossInterval(time_ms, time_ms, loss.kind or "deletion")
+    problems: Sequence[str],
+) -> MissingJobsReport:
+    """List the jobs and schedulers of losses, optionally only those that are still missing."""
+    report = MissingJobsReport({}, {}, problems=problems)
+    for part in {part.record.time_ms: part for part in parts}.values():
+        same = [loss for loss in losses if loss.export_ms == part.record.time_ms]
+        is_major = {queue: loss.is_major for loss in same for queue in loss.queues}
+        time_ms = same[0].noticed_ms or same[0].export_ms
+        settled = [jobs for loss in same for jobs in loss.settled or ()]
+        settled_by_queue = {queue: get_settled_jobs(settled, queue) for queue in is_major}
+        numbers: Counter[object] = Counter()
         for line, _content in storage.read_lines(part.store or store, part.record):
             queue = restore_file.get_line_queue(line)
-            if queue not in loss.queues or not (
-                missing_keys is None or _get_line_key(line) in missing_keys
-            ):
+            is_missing = missing_keys is None or _get_line_key(line) in missing_keys
+            if isinstance(line, JobLine) and missing_keys is None:
+                is_missing = numbers[queue] not in settled_by_queue.get(queue, ())
+                numbers[queue] += 1
+            if queue not in is_major or not is_missing:
                 continue
-            if isinstance(line, SchedulerLine):
-                schedulers.setdefault(queue, []).append(line.id)
+            if isinstance(line, SchedulerLine) and (missing_keys or is_major[queue]):
+                report.schedulers.setdefault(queue, []).append(line.id)
             elif isinstance(line, JobLine) and (missing_keys or line.doubt != "removed"):
-                run_status = (
-                    "unknown"
-                    if line.doubt == "may_have_run"
-                    else RUN_STATUS_BY_STATE.get(line.state, "no")
+                if line.state == "completed" and not is_major[queue]:
+                    continue
+                is_unsure = line.doubt in ("may_have_run", "vanished") and line.state != "failed"
+                ran = "unknown" if is_unsure else RUN_STATUS_BY_STATE.get(line.state, "no")
+                gap = LossInterval(
+                    time_ms,
+                    time_ms,
+                    same[0].kind or "deletion",
+                    is_major[queue],
+                    format_time_ms(same[0].export_ms),
                 )
-                ids.setdefault(MissingJobsKey(gap, queue, line.state, run_status), []).append(
+                report.ids.setdefault(MissingJobsKey(gap, queue, line.state, ran), []).append(
                     line.id
                 )
-    return ids, schedulers
+    return report

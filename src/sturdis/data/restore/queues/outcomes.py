@@ -79,6 +79,8 @@ class QueueRestoreRequest(Struct, frozen=True):
     options: QueueRestoreOptions = QueueRestoreOptions()
     only: bool = False
     """Whether to restore only the first deletion after the given time or position."""
+    is_by_id: bool = False
+    """Whether the point is that of a loss whose ID the user has passed."""
     server: str | None = None
     """The temporary server's binary, or None to use a compatible installed one."""
     is_current: bool = True
@@ -133,8 +135,12 @@ class QueueRestoreOutcome(Struct):
     """When the unfinished jobs to restore were lost. In export mode, the export before that."""
     has_withheld_jobs: bool = False
     """Whether a job stays lost, because it was restored before and may have run."""
-    obliterated_files: set[str] = field(default_factory=set)
-    """IDs of the export files whose jobs were restored, and then lost again in an obliterate."""
+    unrecorded_files: set[str] = field(default_factory=set)
+    """IDs of the files of proven deletions that the backup has not recorded yet."""
+    publishes_event: bool = False
+    """Whether the restore publishes an event, by which the ledger places it among the others."""
+    has_obliterate_pause: bool = False
+    """Whether the restore takes over a pause that may only have been part of an obliterate."""
     is_n8n: bool = False
     """Whether a pause was planned for this queue, and its jobs are n8n's."""
     pause_reason: str = ""
@@ -143,7 +149,9 @@ class QueueRestoreOutcome(Struct):
         """Return whether to add a pause that `queues resume --restored` will end."""
         if options.pause is not None:
             return options.pause
-        is_doubtful = self.jobs["unknown"] or self.may_be_foreign(options)
+        is_doubtful = (
+            self.jobs["unknown"] or self.may_be_foreign(options) or self.has_obliterate_pause
+        )
         return bool(is_doubtful) and not self.has_lost_pause
 
     def may_be_foreign(self, options: QueueRestoreOptions) -> bool:

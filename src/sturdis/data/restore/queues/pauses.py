@@ -11,7 +11,7 @@ from sturdis.access.local import clock
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import rollbacks
+from sturdis.data.ledger import rollbacks
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
 from sturdis.model.bullmq import n8n
 from sturdis.model.bullmq.queues import PauseRecord, Queue
@@ -22,6 +22,10 @@ PAUSE_REASON = f"{pausing.RESTORE_REASON_PREFIX}a backup; some jobs may have run
 
 FOREIGN_PAUSE_REASON = (
     f"{pausing.RESTORE_REASON_PREFIX}a backup; the jobs may belong to another deployment"
+)
+
+OBLITERATE_PAUSE_REASON = (
+    f"{pausing.RESTORE_REASON_PREFIX}a backup; it was paused when it was obliterated"
 )
 
 MAX_NOTICE_DELAY_MS = 15 * 60_000
@@ -66,7 +70,11 @@ def plan_pause(
             queue, "each version stores the order of prioritized jobs differently"
         )
     outcome.pause_as = major or DEFAULT_PAUSE_VERSION
-    outcome.pause_reason = FOREIGN_PAUSE_REASON if outcome.may_be_foreign(options) else PAUSE_REASON
+    outcome.pause_reason = PAUSE_REASON
+    if outcome.may_be_foreign(options):
+        outcome.pause_reason = FOREIGN_PAUSE_REASON
+    elif outcome.has_obliterate_pause and not outcome.jobs["unknown"]:
+        outcome.pause_reason = OBLITERATE_PAUSE_REASON
 
 
 def exempt_n8n(
@@ -106,6 +114,13 @@ def pause_queues(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome])
                 master = masters.get_connection(outcome.queue)
                 with keyspace.using_database(master, outcome.queue.db):
                     pausing.pause(master, outcome.queue, outcome.pause_as, note)
+
+
+def take_over_pause(outcome: QueueRestoreOutcome, line: QueueLine) -> QueueLine:
+    """Replace a pause that an obliterate may have caused with one that is the restore's own."""
+    outcome.has_obliterate_pause = True
+    settings = {name: value for name, value in line.settings.items() if name != "paused"}
+    return replace(line, settings=settings, is_paused=False)
 
 
 def enforce_lost_pause(

@@ -26,7 +26,6 @@ from sturdis.access.bullmq.export_format import QueueRecord
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import rollbacks
 from sturdis.data.archive.exports import live, retention
 from sturdis.data.archive.exports.records import QueueCounters, event_order
 from sturdis.data.archive.layout import StreamSegment
@@ -34,6 +33,7 @@ from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.overwrites import StrandedJob
 from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_units
+from sturdis.data.ledger import rollbacks
 from sturdis.data.restore.live import find_staging_databases
 from sturdis.data.restore.plan import AtOffset
 from sturdis.data.restore.queues.history import QueueReplayState

@@ -15,18 +15,15 @@ from sturdis.text import units
 MAX_DELETIONS_SHOWN = 5
 """Maximum number of bulk deletions listed in an error message."""
 
-LEGACY_DELETION_KIND = "deletion"
-"""The kind used for losses from older versions of Sturdis, which did not record a cause."""
-
-_FLUSH_KINDS = (("flush", "restart", LEGACY_DELETION_KIND), ("obliterate",))
+_FLUSH_KINDS = (("flush", "restart"), ("obliterate",))
 
 _MATCHING_KINDS = {
     "flush": _FLUSH_KINDS,
     "flushdb": _FLUSH_KINDS,  # exports do not show which command flushed a database
-    "obliterate": (("obliterate", LEGACY_DELETION_KIND), ("flush", "restart")),
+    "obliterate": (("obliterate",), ("flush", "restart")),
     "drain": (("drain",), ("eviction", "")),
     "clean": (("clean",), ("",)),
-    "del": (("del", "eviction"), ("drain", "obliterate", LEGACY_DELETION_KIND, "")),
+    "del": (("del", "eviction"), ("drain", "obliterate", "")),
 }
 """Maps each `before:KIND` to its exact and fallback deletion kinds."""
 
@@ -141,7 +138,7 @@ def _rank_match(deletion: DeletionCandidate, kind: str) -> int:
         if deletion.kind in matching:
             return 1 if deletion.is_deletion else 2
         return 3 if deletion.kind in similar else 0
-    if deletion.is_major or deletion.kind == LEGACY_DELETION_KIND:
+    if deletion.is_major:
         return 1
     if deletion.is_deletion:
         return 2

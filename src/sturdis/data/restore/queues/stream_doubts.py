@@ -70,7 +70,9 @@ def flag_restored_jobs(
         blind_spot = None
         if unobserved_ms > loss.time_ms:
             known_flushes = FlushBaseline(count_flushes(), may_omit_loss=may_be_flush)
-            blind_spot = earlier.find_blind_spot(noticed_ms, known_flushes)
+            blind_spot = earlier.find_blind_spot(
+                was_wiped=earlier.may_be_wiped(noticed_ms, known_flushes)
+            )
         if blind_spot or earlier.has_queue(queue):
             find = partial(earlier.find, queue, blind_spot=blind_spot)
             _flag_job(loss, build_job_line(loss.job, replay.load), find, again=again)

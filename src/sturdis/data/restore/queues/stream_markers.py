@@ -8,7 +8,7 @@ from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import restored_jobs
-from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
+from sturdis.data.archive.losses import RestoreMarkers
 from sturdis.data.archive.repeat_deletions import (
     DeletionEvidence,
     RestorePlacement,
@@ -20,6 +20,7 @@ from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.job_records import DeletedJob
 from sturdis.data.restore.queues.lost_jobs import LineLoader, build_job_line
 from sturdis.data.restore.queues.replay import StreamReplay
+from sturdis.model.bullmq.identity import get_scheduler_prefix
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_text
 

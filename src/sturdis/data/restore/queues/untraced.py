@@ -6,9 +6,9 @@ from msgspec import Struct
 
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine, QueueLine, QueueRecord
-from sturdis.data.archive import rollbacks
-from sturdis.data.archive.losses import get_scheduler_prefix
-from sturdis.data.archive.rollbacks import PreRestartJob, Presence, identify_job
+from sturdis.data.ledger import rollbacks
+from sturdis.data.ledger.rollbacks import PreRestartJob, Presence, identify_job
+from sturdis.model.bullmq.identity import get_scheduler_prefix
 from sturdis.model.bullmq.text import to_bytes
 
 

@@ -36,6 +36,8 @@ class QueueEventBatch:
     def __init__(self, block: JournalBlock, events: Sequence[Event] = ()) -> None:
         self.block = block
         self.events = events
+        if events and not block.is_bull and (block.gap or not block.after):
+            block.first = events[0].id
         self.changes = block.changes = merge_events(events, is_bull=block.is_bull)
         clean_events = (event for event in events if event.kind == "cleaned")
         block.cleaned = sum(as_int(event.fields.get(b"count")) for event in clean_events)

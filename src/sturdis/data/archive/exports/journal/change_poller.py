@@ -69,6 +69,10 @@ class JobCountTracker:
         # Jobs added in the first read after a count may already be part of that count.
         self.at_least += (added if self.counted is None else 0) - ended
 
+    def request_count(self) -> None:
+        """Have the next poll count the jobs in every state."""
+        self.counted_at, self.sizes, self.is_stale = float("-inf"), None, True
+
     def reconcile(self) -> bool:
         """Reset the lower bound to the latest count, and return whether jobs were missing.
 
@@ -252,7 +256,12 @@ class ChangePoller:
         self._restore_mark_counts = before | {
             queue: as_int(size) for queue, (size,) in replies.items()
         }
-        return any(self._restore_mark_counts[queue] > before.get(queue, 0) for queue in names)
+        restored = {
+            queue for queue in names if self._restore_mark_counts[queue] > before.get(queue, 0)
+        }
+        for queue in restored & self.tallies.keys():  # no event announces the restored jobs
+            self.tallies[queue].request_count()
+        return bool(restored)
 
     def clear_non_queue_cache(self) -> None:
         """Clear the cache of names that were not queues, so that they are checked again."""

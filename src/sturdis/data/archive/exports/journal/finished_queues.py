@@ -10,14 +10,13 @@ from dataclasses import dataclass, field
 from threading import Lock
 
 from sturdis.data.archive.exports.journal.segments import JournalBlock
-from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
-from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap, may_have_finished
 from sturdis.data.archive.exports.records import (
     MAX_DELETIONS_PER_EXPORT,
     ExportQueueState,
     ExportRecord,
     ServerCounters,
 )
+from sturdis.data.ledger.causes import Throughput, may_have_finished
 from sturdis.model.bullmq.changes import merge_events
 from sturdis.model.bullmq.events import TERMINAL_EVENTS, Event
 from sturdis.model.bullmq.queues import Queue, count_unfinished
@@ -33,12 +32,12 @@ MAX_REPLAYED_EVENTS = 2000
 
 @dataclass
 class _TrackedQueue:
-    activity: QueueEntry
     states: dict[str, str] = field(default_factory=dict)
     """The state of each unfinished job."""
     jobs_since_export: int = 0
     """How many jobs were unfinished at any time since the last export started."""
     is_deleted: bool = False
+    throughput: Throughput = field(default_factory=Throughput)
 
 
 class FinishedQueueTracker:
@@ -53,7 +52,7 @@ class FinishedQueueTracker:
     def track(self, name: Queue) -> None:
         """Track a queue that has no unfinished jobs, except for those in its unread events."""
         with self._lock:
-            self._queues.setdefault(name, _TrackedQueue(QueueEntry(0, name)))
+            self._queues.setdefault(name, _TrackedQueue())
 
     def needs_history(self, state: ExportQueueState) -> bool:
         """Return whether an untracked queue has jobs, and is young enough for `track_history`."""
@@ -69,9 +68,7 @@ class FinishedQueueTracker:
         states = {job: kind for job, kind in last.items() if kind not in TERMINAL_EVENTS}
         if len(states) >= count_unfinished(state.counts):
             with self._lock:
-                self._queues[state.name] = _TrackedQueue(
-                    QueueEntry(0, state.name), states, len(states)
-                )
+                self._queues[state.name] = _TrackedQueue(states, len(states))
 
     def enforce_limit(self) -> None:
         """Stop tracking the largest queues if they take too much memory."""
@@ -98,9 +95,8 @@ class FinishedQueueTracker:
                 return False
             if counters.evictions_since(before):
                 return False
-            pace = queue.activity.pace if block.was_busy else 0
-            gap = QueueEventGap(block.gap, 0, block.time_ms, is_blind=False, pace=pace)
-            return may_have_finished(Counter(queue.states.values()), gap)
+            pace = queue.throughput.pace if block.was_busy else 0
+            return may_have_finished(Counter(queue.states.values()), pace)
 
     def apply(self, block: JournalBlock) -> bool:
         """Apply a block's changes, and return whether a postponed export is due now."""
@@ -112,7 +108,7 @@ class FinishedQueueTracker:
             if queue.is_deleted or block.is_bull or (block.gap and not block.is_obliterate):
                 return self._queues.pop(block.name).is_deleted
             queue.is_deleted = block.is_obliterate
-            queue.activity.record_activity(block)
+            queue.throughput.add_read(block.changes, is_new_queue=block.gap == "reset")
             for change in block.changes:
                 queue.jobs_since_export += change.id not in queue.states
                 queue.states[change.id] = change.state
@@ -126,9 +122,9 @@ class FinishedQueueTracker:
             self._deleted_earlier = {
                 name for name, queue in self._queues.items() if queue.is_deleted
             }
-            for name, queue in self._queues.items():
+            for queue in self._queues.values():
                 queue.jobs_since_export = len(queue.states)
-                queue.activity = QueueEntry(0, name)
+                queue.throughput = Throughput()
 
     def finish_export(self, record: ExportRecord) -> bool:
         """Compare with a stored export, and return whether a postponed export is due now."""

@@ -18,7 +18,8 @@ from sturdis.access.local import clock
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.data.archive.exports.journal.capture import EventBatchesByQueue
-from sturdis.data.archive.exports.journal.segments import ChildStatus, JournalBlock
+from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.model.bullmq.changes import ChildStatus
 from sturdis.model.bullmq.events import TERMINAL_EVENTS
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text

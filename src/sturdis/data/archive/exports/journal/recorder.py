@@ -41,7 +41,7 @@ from sturdis.data.archive.exports.live import read_counters, read_run_ids
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError, TargetError
-from sturdis.model.bullmq.queues import Queue, QueueSnapshot, count_unfinished
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply, as_int
@@ -121,8 +121,6 @@ class JournalRecorder:
         self._waiter = EventWaiter()
         self._census = ChangePoller()
         self._finished = FinishedQueueTracker()
-        self._restored_last_ids: dict[Queue, int] = {}
-        """The exported ID counter of each BullMQ queue that has jobs, but no event stream."""
         self._rereader = ChangeReader(self._new_block, self._store_block, self.export_wanted.set)
         self._polled_blocks: dict[Queue, JournalBlock] = {}
         """Blocks held until the next read, which shows whether a bulk deletion preceded them."""
@@ -142,6 +140,8 @@ class JournalRecorder:
         """Queues that still had unread events after the last read."""
         self._last_ids: dict[Queue, int] = {}
         self._has_searched = False
+        self._lost_queues: set[Queue] = set()
+        """The queues that had an open loss when recording began."""
         self._run_ids: Sequence[str] = ()
         self._is_new_process = False
         """Whether the server has restarted or failed over since the last read."""
@@ -179,6 +179,8 @@ class JournalRecorder:
             for block in segment.blocks:
                 if block.cursor or block.gap:  # blocks from polling contain no events
                     cursors[block.name] = block.cursor
+        open_losses = (loss for loss in previous.losses if not loss.is_made_up)
+        self._lost_queues = {name for loss in open_losses for name in loss.queues}
         for name, cursor in cursors.items():
             if cursor and self._is_in_scope(name):
                 self._follower.follow(self._to_server_queue(name), cursor)
@@ -335,6 +337,9 @@ class JournalRecorder:
             self._failing_since = now
             self._current_at = self._confirmed_at
             self._downtime = Downtime(self._run_ids, self._confirmed_at)
+            # A process that was listening would have noticed an orderly close at once.
+            is_closed = isinstance(error.__cause__, ClosedByServerError)
+            self._downtime.has_ended = is_closed and now - self._current_at > MAX_READ_GAP_SECONDS
         self._downtime.record_failure(error, now)
         self._census.reset_restore_marks()
         self._finish_sync(self._syncs_requested, None)
@@ -383,27 +388,25 @@ class JournalRecorder:
         if self._is_new_process:
             self.export_wanted.set()
         self._run_ids = current_run_ids
-        if not self._has_searched:  # an export follows, so their earlier events are not needed
+        if not self._has_searched:
             for snapshot in discovery.find_queues(masters)[0]:
                 if snapshot.queue not in self._follower.cursors:
-                    self._add_queue(masters, snapshot, is_new=False)
+                    # An export follows, so earlier events only matter for restored jobs.
+                    was_lost = self._to_stored_queue(snapshot.queue) in self._lost_queues
+                    self._add_queue(masters, snapshot, is_new=was_lost and not snapshot.is_bull)
             self._has_searched = True
         self._follower.schedule_gap_check()
 
     def _wait(self, masters: Masters, until: float) -> bool:
         """Wait for an event, and return whether a read is due."""
-        started_at = time.monotonic()
-        suspended_at = max(started_at, until) + MAX_READ_GAP_SECONDS
         try:
-            has_events = self._waiter.wait(self._follower, masters, until - started_at)
+            has_events = self._waiter.wait(self._follower, masters, until - time.monotonic())
         except TargetError as error:
             # Any event would have arrived before an orderly close.
-            is_closed = isinstance(error.__cause__, ClosedByServerError)
-            if is_closed and time.monotonic() <= suspended_at:
-                self._confirmed_at = time.monotonic()
+            if isinstance(error.__cause__, ClosedByServerError):
+                self._confirmed_at = max(self._confirmed_at, self._waiter.awake_at)
             raise
-        if time.monotonic() <= suspended_at:
-            self._current_at = time.monotonic()
+        self._current_at = self._waiter.awake_at
         return has_events
 
     def _pause(self, seconds: float) -> None:
@@ -566,8 +569,6 @@ class JournalRecorder:
             self._exported = None
             self._follow_exported_queues(record)
             self._track_young_queues(masters, record)
-        if has_changed or record:
-            self._check_restored_queues(masters)
         for snapshot in census.scan_new_queues(masters, self._follower.queues):
             self._add_queue(masters, snapshot, is_new=True)
             # A restore can recreate a queue whose loss was acknowledged.
@@ -611,13 +612,6 @@ class JournalRecorder:
             self.export_wanted.set()
         self._polled_cursors = dict(self._follower.cursors)
 
-    def _check_restored_queues(self, masters: Masters) -> None:
-        """Notice the deletion of a restored queue, which has no events that could break off."""
-        last_ids = _read_last_ids(masters, self._restored_last_ids)
-        if any(last_id < self._restored_last_ids[queue] for queue, last_id in last_ids.items()):
-            self._restored_last_ids = {}
-            self._suspect_loss()
-
     def _recheck_empty_queues(self, masters: Masters) -> None:
         """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
         empty = [queue for queue, last_id in self._last_ids.items() if not last_id]
@@ -634,12 +628,6 @@ class JournalRecorder:
         for queue, state in exported.items():
             if state.before.last_event and queue not in self._follower.cursors:
                 self._follower.follow(queue, state.before.last_event)
-        self._restored_last_ids = {
-            queue: state.progress.last_id
-            for queue, state in exported.items()
-            if count_unfinished(state.counts)
-            and not (state.progress.last_event or queue in self._last_ids)
-        }
         # Forget deleted queues: some applications create and delete queues all day.
         for queue, cursor in [*self._follower.cursors.items()]:
             counts = self._census.tallies.get(queue)

@@ -23,7 +23,7 @@ from sturdis.data.archive.stores import key_periods, listings
 from sturdis.data.archive.stores.store import Store, list_after
 from sturdis.errors import suppress_codes
 from sturdis.model import formats
-from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.changes import ChildStatus, JobChange
 from sturdis.model.bullmq.queues import Queue
 
 VERSION = formats.FIRST_VERSION
@@ -60,18 +60,6 @@ class SchedulerEntry(Struct):
     fields: dict[str, str]
 
 
-class ChildStatus(Struct, omit_defaults=True):
-    """A child job's status as recorded in its parent. Both jobs are identified by key."""
-
-    parent: str
-    key: str
-    parent_fields: dict[str, str]
-    """The parent's `timestamp`, and the fields that can be set when a child finishes."""
-    is_awaited: bool = False
-    outcomes: dict[str, str] = {}
-    """The child's entries in the parent's `layout.FINISHED_CHILD_SUFFIXES` keys."""
-
-
 class JournalBlock(Struct, omit_defaults=True, gc=False):
     """A batch of changes to one queue, stored as one line of a segment."""
 
@@ -83,6 +71,8 @@ class JournalBlock(Struct, omit_defaults=True, gc=False):
     after: str = ""
     cursor: str = ""
     """The last event ID in the range (`after`, `cursor`]. Both bounds are empty for Bull."""
+    first: str = ""
+    """The first event that was read, if the block does not continue an earlier one."""
     gap: str = ""
     """The reason for a gap before this block (see `follow.EventBatch`), or empty if none."""
     is_blind: bool = False

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from sturdis.data.archive import losses, rollbacks
+from sturdis.data.archive import losses
 from sturdis.data.archive.losses import (
     RESTORE_MARKERS_SUFFIX,
     EventId,
@@ -27,7 +27,9 @@ from sturdis.data.archive.repeat_deletions import (
 )
 from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, SnapshotKey
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
+from sturdis.data.ledger import rollbacks
 from sturdis.model.bullmq import identity
+from sturdis.model.bullmq.identity import get_original_id, get_scheduler_prefix
 from sturdis.model.bullmq.invariants import MIN_INHERITED_LEAD_MS
 from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue, queue_from_base
@@ -465,12 +467,12 @@ class JobInventory:
         else:
             self.subtract_marked_jobs(lost, [*self.iter_marks(queue)])
         stuck_ids = lost.stuck_ids
-        stuck_schedulers = {*filter(None, map(losses.get_scheduler_prefix, stuck_ids))}
+        stuck_schedulers = {*filter(None, map(get_scheduler_prefix, stuck_ids))}
         for job in self.jobs(queue):
             if job.id in stuck_ids and not job.is_finished:
                 continue
             # A scheduler's earlier runs do not show that it continues.
-            if not (job.is_finished and losses.get_scheduler_prefix(job.id) in stuck_schedulers):
+            if not (job.is_finished and get_scheduler_prefix(job.id) in stuck_schedulers):
                 lost.mark_present(job.id, job.timestamp)
 
     def subtract_marked_jobs(self, lost: LostQueue, marks: Sequence[tuple[bytes, bytes]]) -> None:
@@ -645,7 +647,7 @@ def find_lost_jobs(
     # Lost jobs are counted by timestamp. A survivor with the same one must not count as restored.
     for job in before.jobs(queue):
         if job.timestamp in lost.by_timestamp and not is_lost(job):
-            lost.counted.add((losses.get_original_id(job.id, job.timestamp), job.timestamp))
+            lost.counted.add((get_original_id(job.id, job.timestamp), job.timestamp))
     if after is not None:
         _skip_older_markers(lost, before, after)
         after.subtract_present_jobs(lost)

@@ -6,7 +6,7 @@ See data/archive/rollbacks.py for the rules that both backup modes share.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from sturdis.data.archive import rollbacks, segments
+from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.losses import QueueGapComparison, StreamLoss
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
@@ -16,6 +16,7 @@ from sturdis.data.archive.stream.loss import job_inventory
 from sturdis.data.archive.stream.loss.deletion_index import slice_chain
 from sturdis.data.archive.stream.loss.job_inventory import JobInventory
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, parse_units
+from sturdis.data.ledger import rollbacks
 from sturdis.errors import suppress_codes
 from sturdis.model.bullmq.queues import Queue
 

@@ -6,7 +6,7 @@ An orphan has lost its list or sorted set. A childless parent has lost its set o
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 
-from sturdis.data.archive.losses import LostQueue, RestoreMarkers, get_scheduler_prefix
+from sturdis.data.archive.losses import LostQueue, RestoreMarkers
 from sturdis.data.archive.stream.loss.deletions import (
     CHILDREN_SUFFIX,
     UNFINISHED_KEYS,
@@ -16,6 +16,7 @@ from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInve
 from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import WriteCommand
+from sturdis.model.bullmq.identity import get_scheduler_prefix
 from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.requeue_marks import parse_requeue_marks

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.access.redis import client, connection_errors
-from sturdis.data.archive import layout, resyncs, rollbacks, segments
+from sturdis.data.archive import layout, resyncs, segments
 from sturdis.data.archive.layout import Chain, StreamPosition
 from sturdis.data.archive.notices import ResumePosition, SnapshotStarted
 from sturdis.data.archive.segments import SnapshotUpload
@@ -19,6 +19,7 @@ from sturdis.data.archive.stream.primary import FullResync, PartialResync, Repli
 from sturdis.data.archive.stream.writer import resync_gate, succession
 from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
 from sturdis.data.archive.stream.writer.succession import Successor
+from sturdis.data.ledger import rollbacks
 from sturdis.errors import SturdisError
 from sturdis.model import replies
 

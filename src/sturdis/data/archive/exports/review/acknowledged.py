@@ -9,28 +9,29 @@ from collections.abc import Mapping, Sequence
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.exports import records, retention, storage
-from sturdis.data.archive.exports.ledger.job_table import JobTable
-from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
     ExportQueueState,
     ExportRecord,
     QueueCounters,
 )
+from sturdis.data.archive.exports.review.period import Period
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.ledger.queues import QueueHistory
+from sturdis.data.ledger.table import Ledger
 from sturdis.errors import suppress_codes
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 
 
-def exclude_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQueueState]) -> set[int]:
+def exclude_jobs(store: Store, period: Period, now: Mapping[Queue, ExportQueueState]) -> set[int]:
     """Mark acknowledged jobs as removed, and return the times that name acknowledged losses.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    listing = storage.list_since(store, table.base.time_ms)
+    listing = storage.list_since(store, period.base.time_ms)
     markers = (name for name in listing.sizes if ACCEPTED_SUFFIX in name)
     times = {*filter(None, map(records.parse_object_time, markers))}
     stored_times = times.intersection(listing.deletion_times)
@@ -39,45 +40,45 @@ def exclude_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQueueS
             deletion = storage.read_record(store, time_ms, of_accident=True)
             later_times = (export_ms for export_ms in listing.times if export_ms > time_ms)
             exports = [*storage.iter_newest_records(store, later_times)]
-            entries = {
-                name: entry
-                for name, entry in table.changed_entries.items()
+            queues = {
+                queue.name: queue
+                for queue in period.ledger.changed_queues
                 if any(
                     listing.has_object(time_ms, suffix)
-                    for suffix in (ACCEPTED_SUFFIX, records.get_accepted_suffix(name))
+                    for suffix in (ACCEPTED_SUFFIX, records.get_accepted_suffix(queue.name))
                 )
-                and not _may_be_lost_again(entry, deletion, exports, now.get(name))
+                and not _may_be_lost_again(queue, deletion, exports, now.get(queue.name))
             }
-            _mark_removed(store, table, deletion, entries)
+            _mark_removed(store, period.ledger, deletion, queues)
     # 0.2.0 stored no deletions, so each search finds its losses again, under the same name.
-    return stored_times if table.base.compared_since_ms is None else times
+    return stored_times if period.base.compared_since_ms is None else times
 
 
 def _may_be_lost_again(
-    entry: QueueEntry,
+    queue: QueueHistory,
     deletion: ExportRecord,
     exports: Sequence[ExportRecord],
     now: ExportQueueState | None,
 ) -> bool:
     """Return whether a queue was restored or deleted after a deletion was recorded."""
     losses = (loss for export in exports for loss in export.losses)
-    if any(loss.export_ms == deletion.time_ms and entry.name in loss.back for loss in losses):
+    if any(loss.export_ms == deletion.time_ms and queue.name in loss.back for loss in losses):
         return True
-    if sum(gap.is_data_loss for gap in entry.gaps) > 1:
+    if len(queue.wipes) > 1:
         return True
     return any(
         retention.was_deleted(state.progress, now.progress if now else QueueCounters())
         for record in (deletion, *exports)
         for state in record.queues
-        if state.name == entry.name
+        if state.name == queue.name
     )
 
 
 def _mark_removed(
-    store: Store, table: JobTable, deletion: ExportRecord, entries: Mapping[Queue, QueueEntry]
+    store: Store, ledger: Ledger, deletion: ExportRecord, queues: Mapping[Queue, QueueHistory]
 ) -> None:
-    condition = "id = ? AND timestamp = ? AND presence != 'present' AND mark = ''"
+    condition = "id = ? AND timestamp = ? AND presence != 'present' AND NOT restored"
     for line, _content in storage.read_lines(store, deletion):
-        if isinstance(line, JobLine) and (entry := entries.get(get_line_queue(line))):
+        if isinstance(line, JobLine) and (queue := queues.get(get_line_queue(line))):
             identity = map(to_bytes, (line.id, line.fields["timestamp"]))
-            table.update(entry, "is_removed = 1", condition, *identity)
+            ledger.update(queue, "is_removed = 1", condition, *identity)

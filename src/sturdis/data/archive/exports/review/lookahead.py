@@ -5,9 +5,12 @@ comparison time.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
+from sturdis.data.archive.exports.journal import segments as journal
 from sturdis.data.archive.exports.journal.segments import JournalBlock, JournalSegment
+from sturdis.data.archive.exports.review.period import Period
+from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.queues import Queue
@@ -21,6 +24,12 @@ _DROPPED_STATE = ""
 
 _PendingChanges = dict[str, list[JobChange]]
 """Pending changes for new, uncompleted jobs, keyed by job ID."""
+
+
+def read_segments(store: Store, period: Period, names: Sequence[str]) -> Iterator[JournalSegment]:
+    """Read segments, and compact them unless the data of completed jobs is still needed."""
+    stored = journal.read(store, names)
+    return stored if period.may_have_evicted_jobs else compact_segments(stored)
 
 
 def compact_segments(segments: Iterable[JournalSegment]) -> Iterator[JournalSegment]:
@@ -61,7 +70,7 @@ def _compact_block(block: JournalBlock, open_jobs: _PendingChanges) -> None:
             if not (needs_row or may_hold_job or may_be_stranded):
                 open_jobs[change.id] = [change]
         elif change.id in open_jobs:
-            # The result of an older job with this ID. See `stranded`.
+            # The result of an older job with this ID. See `evictions.mark_stranded_jobs`.
             if change.ended_without_start and open_jobs[change.id][-1].state != "active":
                 del open_jobs[change.id]
                 continue

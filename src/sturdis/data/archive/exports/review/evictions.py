@@ -1,0 +1,276 @@
+"""Finds the jobs that look completed or intact, although some of their keys were deleted.
+
+An eviction deletes single keys, and a drain can leave IDs in the wait list. Workers run whatever
+remains. If the ID counter is evicted, new jobs overwrite old ones. Each read can raise
+`RefusedError`.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from sturdis.access.bullmq import export_format, reader, rules
+from sturdis.access.bullmq.restore import stuck
+from sturdis.access.bullmq.restore.conflicts import has_generated_id
+from sturdis.access.local import clock
+from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
+from sturdis.data.archive.exports import live
+from sturdis.data.archive.exports.live import PairedServer
+from sturdis.data.archive.exports.records import ExportQueueState
+from sturdis.data.archive.exports.review import proofs
+from sturdis.data.archive.exports.review.period import Period
+from sturdis.data.ledger import lines
+from sturdis.data.ledger.queues import QueueHistory
+from sturdis.data.ledger.schedulers import MAKE_DUE
+from sturdis.data.ledger.table import IS_EXPECTED, TERMINAL_STATES, Ledger, decode_job
+from sturdis.model.bullmq import identity
+from sturdis.model.bullmq.events import STARTED_STATES, event_sort_key
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.replies import Reply, as_int
+
+_HAS_CONTENT = "line IS NOT NULL AND NOT is_removed"
+
+
+def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> None:
+    """Mark the jobs that ran, or may have run, without their data, and the stuck ones."""
+    ledger = period.ledger
+    traceless = {}
+    unexplained = evictions
+    for queue in ledger.changed_queues:
+        # A drain skips a scheduler's job, but then trims the list by count. That drops the job
+        # from the list, and leaves the ID of a deleted job in its place.
+        has_drained_ids = ledger.has(queue, "scheduler NOT NULL AND presence = 'unplaced'")
+        has_orphans = ledger.has(queue, "is_lost AND presence != ''")
+        if not (evictions or has_drained_ids or has_orphans):
+            continue
+        with server.select(queue.name) as (conn, live_queue):
+            _exclude_completed_orphans(ledger, queue, conn, live_queue)
+            if evictions or has_drained_ids:
+                traceless[queue.name] = _mark_stubs(period, queue, conn, live_queue)
+            if queue.is_blind_after(0) and not queue.wipes:
+                _mark_dangling_ids(ledger, queue, conn, live_queue)
+            unexplained -= _count_missing_keys(ledger, queue)
+            unexplained -= _mark_childless_parents(ledger, queue, conn, live_queue)
+    if not evictions:
+        return
+
+    # Jobs that left no hash are suspect only if the known missing keys do not cover all evictions.
+    may_evict_jobs = unexplained > 0 and live.may_any_master_evict_jobs(server.masters)
+    for queue in ledger.changed_queues:
+        for serial in traceless[queue.name] if may_evict_jobs else ():
+            changes = "state = 'waiting', unseen_until_ms = ?"
+            ledger.update(
+                queue, changes, "serial = ? AND state != 'active'", clock.now_ms(), serial
+            )
+        # If both of its keys are evicted, a scheduler looks as if the application had removed it.
+        if unexplained < evictions:
+            queue.unscheduled.clear()
+        with server.select(queue.name) as (conn, live_queue):
+            _mark_stopped_schedulers(ledger, queue, conn, live_queue)
+
+
+def _is_stub(values: Reply) -> bool:
+    """Return whether a job's `timestamp` and `processedOn` show that it ran without its data."""
+    return isinstance(values, tuple) and values[0] is None and values[1] is not None
+
+
+def _read_hashes(
+    conn: RedisConnection, queue: Queue, jobs: Iterable[bytes | str], *fields: str
+) -> Sequence[Reply]:
+    reads = ([("HMGET", queue.key(job), *fields)] for job in jobs)
+    return [values for (values,) in execute_batches(conn, reads)]
+
+
+def _mark_stubs(
+    period: Period, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> list[int]:
+    """Mark jobs as waiting if a worker ran them without their data.
+
+    Starting a deleted job recreates its hash without a timestamp. Return the serial numbers of the
+    jobs that finished after an eviction and left no hash.
+    """
+    ledger, feed = period.ledger, period.feeds[queue.name]
+    has_run = f"state IN {STARTED_STATES} AND changed > restored AND place IS NULL"
+    is_gone = f"(presence = '' OR serial IN ({', '.join(map(str, feed.unchecked))}))"
+    # A restore may have renamed a job that does not hold its ID.
+    live_id = (
+        "CAST(CASE WHEN holds_id OR is_displaced THEN id ELSE id || '-' || timestamp END AS BLOB)"
+    )
+    columns = f"serial, {live_id}, event, timestamp, is_displaced"
+    rows = ledger.select(queue, columns, f"{has_run} AND {is_gone} AND {_HAS_CONTENT}").fetchall()
+    hashes = _read_hashes(conn, live_queue, (row[1] for row in rows), "timestamp", "processedOn")
+    traceless = []
+    for (serial, job, event, timestamp, is_displaced), stored in zip(rows, hashes, strict=True):
+        is_other = is_displaced or (
+            isinstance(stored, tuple) and stored[0] not in (None, timestamp)
+        )
+        values = (None, None) if is_other else stored
+        is_later = event_sort_key(event) > event_sort_key(feed.evicted_after or "")
+        if not _is_stub(values):
+            # The hash was removed or overwritten, so it is unknown whether the job had its data.
+            traceless += [serial] if values == (None, None) and is_later else []
+        elif serial in queue.reuse.listed_twice and _count_runs(conn, live_queue, job) <= 1:
+            traceless.append(serial)  # only the second run left this stub
+        else:
+            ledger.update(queue, "state = 'waiting', presence = ''", "serial = ?", serial)
+    return traceless
+
+
+def _mark_dangling_ids(
+    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> None:
+    """Count an ID that is still waiting as a sighting of its deleted job, which has not run."""
+    is_missing = f"{IS_EXPECTED} AND presence = '' AND holds_id AND state != 'active'"
+    serials = dict(ledger.select(queue, "id, serial", is_missing))
+    for ids in reader.scan_state_ids(conn, live_queue, STARTED_STATES) if serials else ():
+        listed = [job for job in ids if job in serials]
+        hashes = _read_hashes(conn, live_queue, listed, "timestamp")
+        for job in (job for job, values in zip(listed, hashes, strict=True) if values == (None,)):
+            ledger.update(queue, "seen = ?", "serial = ?", ledger.advance(), serials[job])
+
+
+def _count_runs(conn: RedisConnection, queue: Queue, job: bytes) -> int:
+    reads = [("HGET", queue.key(job), name) for name in ("ats", "attemptsMade")]
+    return max(map(as_int, execute_pipeline(conn, reads)))
+
+
+def _exclude_completed_orphans(
+    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> None:
+    """Exclude the jobs whose completion only their hash shows, since its event was evicted."""
+    condition = f"presence = 'unplaced' AND state NOT IN {TERMINAL_STATES} AND scheduler IS NULL"
+    rows = ledger.select(queue, "serial, id", condition).fetchall()
+    fields = ("timestamp", "finishedOn", "returnvalue")
+    hashes = _read_hashes(conn, live_queue, (job for _serial, job in rows), *fields)
+    for (serial, _job), values in zip(rows, hashes, strict=True):
+        match values:
+            # An earlier end is that of a job that this one has overwritten.
+            case (bytes(added), bytes(finished), bytes()) if as_int(added) <= as_int(finished):
+                ledger.update(queue, "presence = 'present'", "serial = ?", serial)
+
+
+def _count_missing_keys(ledger: Ledger, queue: QueueHistory) -> int:
+    """Count the missing hashes, and the lists and sets whose jobs have lost their place."""
+    # Which key holds a waiting job depends on the version, a pause and the job's priority.
+    key = "CASE WHEN state IN ('paused', 'prioritized') THEN 'waiting' ELSE state END"
+    is_orphan = f"{IS_EXPECTED} AND presence = 'unplaced'"
+    (lists,) = ledger.select(queue, f"count(DISTINCT {key})", is_orphan).fetchone()
+    return int(lists) + ledger.count(queue, f"{IS_EXPECTED} AND presence = ''")
+
+
+def _mark_childless_parents(
+    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> int:
+    """Mark the waiting parents that have no set of children as orphans, and count the new ones."""
+    condition = (
+        f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_HAS_CONTENT}"
+    )
+    rows = ledger.select(
+        queue, "serial, id, is_lost", f"{condition} AND NOT is_displaced"
+    ).fetchall()
+    # Order matters, since the last child empties the set and releases the parent atomically.
+    reads = (
+        [
+            ("EXISTS", live_queue.key(job + b":dependencies")),
+            ("ZSCORE", live_queue.key("waiting-children"), job),
+        ]
+        for _serial, job, _is_lost in rows
+    )
+    count = 0
+    for (serial, _job, is_lost), replies in zip(rows, execute_batches(conn, reads), strict=True):
+        if replies[0] == 0 and replies[1] is not None:
+            ledger.update(queue, "presence = 'unplaced'", "serial = ?", serial)
+            count += not is_lost
+    return count
+
+
+def _mark_stopped_schedulers(
+    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> None:
+    """Mark the next job as missing for each scheduler that an eviction has stopped."""
+    schedulers = lines.list_schedulers(ledger, queue)
+    due_times = stuck.read_due_times(conn, live_queue, schedulers)
+    changes = f"{MAKE_DUE}, presence = '', unseen_until_ms = 0"
+    for scheduler, live_due in zip(schedulers, due_times, strict=True):
+        if live_due not in (None, scheduler.due_ms):
+            continue
+        # If the scheduler still points to a job that has run, that job ran without its data.
+        is_stopped = "1" if live_due is None else "presence = '' AND unseen_until_ms"
+        condition = f"id = ? AND holds_id AND NOT is_lost AND {is_stopped} AND {_HAS_CONTENT}"
+        for job in ledger.next_jobs.get_ids(to_bytes(scheduler.id), scheduler.due_ms):
+            ledger.update(queue, changes, condition, b"%d" % scheduler.due_ms, job)
+            if live_due is None:
+                queue.running_schedulers.discard(identity.get_scheduler_prefix(job))
+
+
+def find_missing_schedulers(
+    period: Period, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> None:
+    """Record which schedulers of open losses are still gone, even if their jobs are not."""
+    schedulers = period.feeds[queue.name].list_lost_schedulers()
+    due_times = stuck.read_due_times(conn, live_queue, schedulers)
+    for scheduler, live_due in zip(schedulers, due_times, strict=True):
+        if live_due is None:
+            jobs = period.ledger.next_jobs.get_ids(to_bytes(scheduler.id), scheduler.due_ms)
+            queue.stopped_schedulers.update(map(identity.get_scheduler_prefix, jobs))
+
+
+def mark_overwritten_jobs(period: Period, queue: QueueHistory, now: ExportQueueState) -> list[str]:
+    """Mark the jobs that new ones have overwritten, and return those that the census still has."""
+    ledger = period.ledger
+    is_displaced = f"is_displaced AND {IS_EXPECTED}"
+    # The export read these jobs just before they were overwritten. The next one could not tell.
+    start, end = map(event_sort_key, (now.before.last_event, now.progress.last_event))
+    overwritten_after_read = []
+    for serial, job in [*ledger.iter_generated_jobs(queue, f"{is_displaced} AND presence != ''")]:
+        if start < event_sort_key(queue.reuse.added_at.get(serial, "")) <= end:
+            ledger.update(queue, "presence = ''", "serial = ?", serial)
+            overwritten_after_read.append(str(job))
+    if proofs.has_continuous_events(period, queue):
+        displaced = ledger.iter_generated_jobs(queue, is_displaced)
+        queue.reuse.overwritten.update(serial for serial, _job in displaced)
+
+    # A restore must raise the counter above the surviving jobs too, or the overwriting continues.
+    is_ahead = "presence != '' AND CAST(id AS INTEGER) > ?"
+    for _serial, job in ledger.iter_generated_jobs(queue, is_ahead, now.progress.last_id):
+        queue.last_id = max(queue.last_id, job)
+    return overwritten_after_read
+
+
+def mark_stranded_jobs(
+    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> None:
+    """Mark the new jobs that BullMQ has deleted in place of an older job with the same ID.
+
+    The older job's worker finishes and removes the ID, or retention does. The ID stays in the wait
+    list, so a worker later runs it without data.
+    """
+    is_missing = "serial = ? AND presence = '' AND is_early AND holds_id AND NOT is_removed"
+    suspects = [
+        (serial, state, job)
+        for serial in queue.reuse.inheritors
+        for state, content in ledger.select(queue, "state, line", is_missing, serial)
+        if (job := decode_job(content)) and has_generated_id(job)
+    ]
+    hashes = _read_hashes(
+        conn, live_queue, (job.id for *_, job in suspects), "timestamp", "processedOn"
+    )
+    for (serial, state, job), values in zip(suspects, hashes, strict=True):
+        has_started = state in STARTED_STATES
+        if queue.cleaned and not has_started and _is_finished_id(conn, live_queue, job.id):
+            continue  # the older job is still listed, so `clean` was meant for the new one
+        unseen_until_ms = 0
+        if _is_stub(values) or not (has_started or queue.holes):
+            queue.reuse.overwritten.add(serial)
+        elif has_started and not identity.has_inherited(job.fields, "finishedOn"):
+            unseen_until_ms = clock.now_ms()  # it is unknown whether it had its data when it ran
+        else:
+            continue
+        job = rules.as_unstarted(job)  # noqa: PLW2901
+        columns = (export_format.encode(job), job.state, job.place, unseen_until_ms)
+        changes = "line = ?, state = ?, place = ?, unseen_until_ms = ?"
+        ledger.update(queue, changes, "serial = ?", *columns, serial)
+
+
+def _is_finished_id(conn: RedisConnection, queue: Queue, job: str) -> bool:
+    reads = [("ZSCORE", queue.key(state), job) for state in FINISHED_STATES]
+    return any(isinstance(score, bytes) for score in execute_pipeline(conn, reads))

@@ -1,0 +1,280 @@
+"""Applies a job's change to the ledger, after deciding which job with that ID it belongs to.
+
+Applying a change twice has no effect.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from sturdis.access.bullmq import export_format
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.restore.conflicts import has_generated_id
+from sturdis.data.ledger import lines
+from sturdis.data.ledger.queues import QueueHistory
+from sturdis.data.ledger.table import (
+    HAS_SUCCESSOR,
+    IS_UNFINISHED,
+    SUPERSEDED,
+    TERMINAL_STATES,
+    Ledger,
+)
+from sturdis.model.bullmq import identity
+from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.events import STARTED_STATES, TERMINAL_EVENTS, event_sort_key
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
+from sturdis.model.bullmq.text import to_bytes, to_text
+
+_CHANGE_COLUMNS = "state, detail, place, event, changed, is_removed, seen, rank"
+
+
+class IdHolder(NamedTuple):
+    """The job that the events with an ID are about."""
+
+    serial: int
+    timestamp: bytes | None
+    event: str
+    changed: int
+    seen: int
+    is_initial: bool
+    state: str
+
+
+_HOLDER_COLUMNS = ", ".join(IdHolder._fields)
+
+
+def find_holder(ledger: Ledger, queue: QueueHistory, job_id: str) -> IdHolder | None:
+    """Return the job that holds an ID, or that a restore has renamed to this `ID-TIMESTAMP`."""
+    job = to_bytes(job_id)
+    row = ledger.select(queue, _HOLDER_COLUMNS, "id = ? AND holds_id", job).fetchone()
+    original_id, _dash, timestamp = job.rpartition(b"-")
+    if row is None and original_id and timestamp.isdigit():
+        condition = "id = ? AND timestamp = ?"
+        row = ledger.select(queue, _HOLDER_COLUMNS, condition, original_id, timestamp).fetchone()
+    return row and IdHolder._make(row)
+
+
+def drop_passing_jobs(
+    ledger: Ledger, queue: QueueHistory, changes: Sequence[JobChange]
+) -> Sequence[JobChange]:
+    """Count and filter out the jobs that were added and completed within a single read."""
+    passing: set[str] = set()
+    others: set[str] = set()
+    for change in changes:
+        (passing if change.added and _needs_no_row(ledger, change) else others).add(change.id)
+    passing -= others
+    ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in passing)
+    known = ledger.select(queue, "id", f"id IN ({ids})") if passing else ()
+    passing.difference_update(to_text(job) for (job,) in known)
+    queue.passed += len(passing)
+    return [change for change in changes if change.id not in passing]
+
+
+def _needs_no_row(ledger: Ledger, change: JobChange) -> bool:
+    """Return whether a job has completed, and no parent is known to need its result."""
+    is_ordinary = identity.may_be_generated(change.id) and change.id not in ledger.numeric_children
+    return change.state == "completed" and is_ordinary
+
+
+def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_early: bool) -> None:
+    """Record a change. `is_early` means that it was before the last census began."""
+    step = ledger.advance()
+    holder = find_holder(ledger, queue, change.id)
+    if holder is None:
+        queue.has_strays |= not change.added
+        if queue.holes and not (change.added or queue.is_bull):
+            queue.added_in_holes[change.id] = step
+    elif event_sort_key(change.event) <= event_sort_key(holder.event):
+        return
+    else:
+        if _is_completed_before_read(queue, change, holder):
+            queue.reuse.completed_unread.add(change.id)
+        if not _is_new_job(ledger, queue, change, holder):
+            _change_holder(ledger, queue, change, holder)
+            return
+        _displace(ledger, queue, change, holder)
+
+    if _needs_no_row(ledger, change):
+        queue.passed += 1
+    elif change.added or change.state not in TERMINAL_EVENTS:
+        _insert(ledger, queue, change, is_early=is_early)
+
+
+def _change_holder(
+    ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder
+) -> None:
+    if _is_end_of_older_job(ledger, queue, change, holder):
+        queue.reuse.inheritors.add(holder.serial)
+        if change.state == "completed":
+            return
+    if holder.state == "completed" and holder.changed and not (change.fields or queue.holes):
+        queue.reuse.listed_twice.add(holder.serial)
+    if any(hole.step > holder.seen for hole in queue.holes):
+        row = f"SELECT queue, serial, ?, {_CHANGE_COLUMNS} FROM jobs WHERE serial = ?"  # noqa: S608
+        ledger.database.execute(f"INSERT INTO before_holes {row}", (ledger.step, holder.serial))
+    _update(ledger, queue, holder.serial, change, holder.timestamp)
+
+
+def _displace(ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder) -> None:
+    """Give an ID to a new job. The job that held it keeps its row, since it may be lost."""
+    timestamp = to_bytes(change.fields["timestamp"]) if change.fields else None
+    changes = "holds_id = 0, is_displaced = 1, other_timestamp = ?"
+    ledger.update(queue, changes, "serial = ?", timestamp, holder.serial)
+    if holder.state not in TERMINAL_STATES:
+        queue.reuse.added_at[holder.serial] = change.added
+    supersede(ledger, queue, "serial = ? AND scheduler IS NOT NULL", holder.serial)
+
+
+def _insert(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_early: bool) -> None:
+    job = to_bytes(change.id)
+    scheduler = identity.get_scheduler_prefix(job, change.fields)
+    if (
+        scheduler
+        and change.added
+        and change.place is None
+        and change.state in ("waiting", "delayed")
+    ):
+        # The job was not read, so it is unknown which job it replaced.
+        supersede(ledger, queue, "scheduler = ? AND state = 'delayed'", scheduler)
+    row = ledger.database.execute(
+        "INSERT INTO jobs (queue, id, scheduler, state, seen, is_early) VALUES (?, ?, ?, ?, ?, ?)",
+        (queue.number, job, scheduler or None, "waiting", ledger.step, is_early),
+    )
+    _update(ledger, queue, row.lastrowid or 0, change, None)
+
+
+def supersede(ledger: Ledger, queue: QueueHistory, condition: str, *values: object) -> None:
+    """Record that a scheduler has replaced its next job, unless a deletion took that job first."""
+    condition += f" AND NOT is_lost AND state NOT IN {TERMINAL_STATES} AND seen > ?"
+    ledger.update(queue, "state = ?", condition, SUPERSEDED, *values, queue.last_wipe_step)
+
+
+def _update(
+    ledger: Ledger, queue: QueueHistory, serial: int, change: JobChange, timestamp: bytes | None
+) -> None:
+    is_sighted = "is_early = is_early OR is_lost, is_lost = 0, unseen_until_ms = 0"
+    if change.state == "removed":
+        changes = f"is_removed = 1, event = ?, {is_sighted}"
+        ledger.update(queue, changes, "serial = ?", change.event, serial)
+        return
+    fields = change.fields or {}
+    # A read after a bulk deletion may have returned a different job with this ID.
+    is_read = bool(fields) and timestamp in (None, to_bytes(fields["timestamp"]))
+    values = (
+        change.state,
+        to_bytes(change.detail),
+        change.place if is_read else None,
+        change.event,
+    )
+    changes = f"({_CHANGE_COLUMNS}) = (?, ?, ?, ?, ?5, 0, ?5, NULL), {is_sighted}"
+    ledger.update(queue, changes, "serial = ?6", *values, ledger.step, serial)
+    if is_read:
+        _store_contents(ledger, queue, serial, change)
+
+
+def _store_contents(ledger: Ledger, queue: QueueHistory, serial: int, change: JobChange) -> None:
+    fields = change.fields or {}
+    is_waiting = change.state not in STARTED_STATES
+    if change.added and is_waiting and identity.has_inherited(fields, "finishedOn"):
+        queue.reuse.inheritors.add(serial)
+    # This read includes the held job, unless a failure has released it before a retry.
+    name = fields.get("deid", "")
+    if "finishedOn" not in fields and queue.get_held_fields(name, change.id, serial):
+        del queue.held[name]
+    contents = ledger.build_line_fields(queue) | (change.parts or {})
+    job = JobLine(
+        id=change.id, fields=fields, state="waiting", place="", major=queue.major, **contents
+    )
+    ledger.index_relations(job)
+    values = (to_bytes(fields["timestamp"]), export_format.encode(job), len(job.dependencies))
+    ledger.update(queue, "timestamp = ?, line = ?, is_parent = ?", "serial = ?", *values, serial)
+    query = "DELETE FROM children WHERE db = ? AND parent = ?"
+    ledger.database.execute(query, (queue.name.db or 0, queue.name.key(to_bytes(change.id))))
+
+
+def _is_new_job(ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder) -> bool:
+    """Return whether a change belongs to a new job that reuses the ID of `holder`."""
+    may_lack_add = change.may_have_generated_id and queue.is_blind_after(holder.seen)
+    if change.fields and holder.timestamp and (change.added or may_lack_add or queue.is_bull):
+        return to_bytes(change.fields["timestamp"]) != holder.timestamp
+    if queue.is_bull:
+        return _is_new_bull_job(ledger, queue, change, holder)
+    # A job may have been added while the census was reading its queue.
+    last = max(holder.event, queue.census_event if holder.is_initial else "", key=event_sort_key)
+    return event_sort_key(change.added) > event_sort_key(last)
+
+
+def _is_new_bull_job(
+    ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder
+) -> bool:
+    """Decide that for an unread change. Bull also publishes a promotion or a retry as an add."""
+    if queue.last_wipe_step > holder.seen and change.added:
+        return True
+    has_hole = any(hole.step > holder.seen for hole in queue.holes)
+    is_ahead = bool(holder.is_initial and not holder.changed and change.added)
+    is_ahead = is_ahead and change.id.isdecimal() and int(change.id) > queue.census_counter
+    if not (has_hole or is_ahead):
+        return False
+    job = lines.get_job(ledger, queue, holder.serial)
+    if job and job.state == "delayed":
+        return float(job.place) / DELAY_SCORE_MULTIPLIER > event_sort_key(change.event)[0]
+    return bool(job and change.added and job.state in ("waiting", "paused"))
+
+
+def _may_have_started(queue: QueueHistory, holder: IdHolder) -> bool:
+    return holder.state in STARTED_STATES or any(hole.step > holder.seen for hole in queue.holes)
+
+
+def _is_completed_before_read(queue: QueueHistory, change: JobChange, holder: IdHolder) -> bool:
+    """Return whether an older job's worker completed an ID before the ID's new job was read."""
+    if queue.is_bull or change.state != "completed" or not change.ended_without_start:
+        return False
+    if change.added:
+        return holder.state in STARTED_STATES
+    return holder.timestamp is None and not _may_have_started(queue, holder)
+
+
+def _is_end_of_older_job(
+    ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder
+) -> bool:
+    """Return whether a change has the result of an active job that `holder` has overwritten."""
+    if not change.ended_without_start or _may_have_started(queue, holder):
+        return False
+    job = lines.get_job(ledger, queue, holder.serial)
+    if not (job and has_generated_id(job)):
+        return False
+    if identity.has_inherited(job.fields, "processedOn"):
+        return True
+    # The times come from different clients, so the older job can seem to have started later.
+    has_older_job = ledger.has(
+        queue, "id = ? AND is_displaced AND state = 'active'", to_bytes(job.id)
+    )
+    return has_older_job and "processedOn" in job.fields and not queue.is_bull
+
+
+def undo_changes_of_other_jobs(ledger: Ledger, queue: QueueHistory) -> None:
+    """Return a missing job to its state before a hole in which a new job may have taken its ID."""
+    suspects = [hole for hole in queue.holes if hole.may_reuse_ids]
+    # The earliest state of a job comes last, so that it is the one that remains.
+    query = (
+        "SELECT rowid, serial, seen, next_step FROM before_holes WHERE queue = ? ORDER BY 1 DESC"
+    )
+    states = ledger.database.execute(query, (queue.number,)).fetchall() if suspects else ()
+    for row, serial, seen, next_step in states:
+        later = [hole for hole in suspects if hole.step > seen]
+        is_missing = "serial = ? AND presence = '' AND restored < ?"
+        if not (later and later[0].step < next_step):
+            continue
+        if not any(ledger.iter_generated_jobs(queue, is_missing, serial, next_step)):
+            continue
+        is_proven = later[-1].has_reused_ids or ledger.has(
+            queue, f"serial = ? AND {HAS_SUCCESSOR}", serial
+        )
+        has_ended = not ledger.has(queue, f"serial = ? AND {IS_UNFINISHED}", serial)
+        if not (is_proven or has_ended):  # it is missing in either case
+            continue
+        saved = f"SELECT {_CHANGE_COLUMNS} FROM before_holes WHERE rowid = ?"  # noqa: S608
+        ledger.update(queue, f"({_CHANGE_COLUMNS}) = ({saved})", "serial = ?", row, serial)
+        # The end may have been its own. Then it was there after the hole, and no wipe has taken it.
+        if has_ended and not (is_proven and later[-1].step < next_step):
+            changes = "seen = ?, unseen_until_ms = ?"
+            ledger.update(queue, changes, "serial = ?", ledger.step, later[0].until_ms, serial)

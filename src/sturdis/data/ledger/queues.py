@@ -1,0 +1,130 @@
+"""What the ledger knows about a queue as a whole: its holes, restores and settings."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
+from sturdis.data.ledger.causes import Throughput
+from sturdis.data.ledger.verdict import Hole
+from sturdis.model.bullmq.queues import Queue
+
+
+class HeldJob(NamedTuple):
+    """A job that `keepLastIfActive` holds back until an active job, its owner, has finished."""
+
+    owner_id: str
+    owner_serial: int | None
+    """Distinguishes the owner from other jobs with its ID. None if it had no row yet."""
+    fields: list[str]
+
+
+class RestoreSighting(NamedTuple):
+    """The point at which a restore has written to a queue."""
+
+    step: int
+    counter: int
+    """The queue's ID counter at that point."""
+    is_erased: bool
+    """Whether the server has lost the restore's markers since, which proves a deletion."""
+
+
+@dataclass
+class IdReuse:
+    """Evidence of new jobs that have overwritten old ones, after the ID counter was evicted."""
+
+    added_at: dict[int, str] = field(default_factory=dict)
+    """For each unfinished job whose ID a new job took, the event that added that job."""
+    overwritten: set[int] = field(default_factory=set)
+    inheritors: set[int] = field(default_factory=set)
+    """The new jobs whose ID also belongs to a finished job, which BullMQ will delete."""
+    listed_twice: set[int] = field(default_factory=set)
+    """The completed jobs whose ID ran again. Like the fields above, it holds serial numbers."""
+    completed_unread: set[str] = field(default_factory=set)
+    """The IDs that an older job completed before the new job with that ID was read."""
+
+
+@dataclass
+class QueueHistory:
+    """A queue's record since the census with which the ledger begins."""
+
+    number: int
+    name: Queue
+    major: int = 0
+    settings: Mapping[str, str] = field(default_factory=dict)
+    is_paused: bool = False
+    paused_ms: int = 0
+    """When the queue was paused, or 0 if that was before the census."""
+    last_id: int = 0
+    """The value to which a restore must raise the ID counter."""
+    is_unchanged: bool = False
+    """Whether nothing has happened to the queue since the census. Its jobs are then not loaded."""
+
+    census_event: str = ""
+    census_counter: int = 0
+    """The last event and the ID counter when the census had read the queue."""
+    created_ms: float = math.inf
+    """The time of the queue's first job: 0 if unknown, or infinity if after the census."""
+    cursor: str = ""
+    """The last event that was applied."""
+    holes: list[Hole] = field(default_factory=list)
+    restores: list[RestoreSighting] = field(default_factory=list)
+
+    has_evictions: bool = False
+    """Whether the server has evicted any keys since the census."""
+    cleaned: int = 0
+    """The number of jobs that `clean` has removed. Its event lists no job IDs."""
+    passed: int = 0
+    """The number of jobs that were added and completed between two reads, and so have no row."""
+    has_strays: bool = False
+    """Whether there were events of jobs that the ledger does not have."""
+    was_found_deleted: bool = False
+    """Whether a restore has recorded that it found a deletion, whose signs may now be gone."""
+    throughput: Throughput = field(default_factory=Throughput)
+    paces: dict[int, int] = field(default_factory=dict)
+    """By the step of a hole, how many jobs can have run between the last read and that hole."""
+    reuse: IdReuse = field(default_factory=IdReuse)
+
+    stopped_schedulers: set[bytes] = field(default_factory=set)
+    """The job ID prefixes of the schedulers in open losses that the server still lacks."""
+    running_schedulers: set[bytes] = field(default_factory=set)
+    """The ID prefix of each scheduler that has an unfinished job on the server."""
+    unscheduled: set[str] = field(default_factory=set)
+    held: dict[str, HeldJob] = field(default_factory=dict)
+    """The last job that was held back under each deduplication ID."""
+    added_in_holes: dict[str, int] = field(default_factory=dict)
+    """The step at which each job was first seen, if its `added` event was missed."""
+    releasers: set[int] = field(default_factory=set)
+    """The serial numbers of jobs that released their held job during a hole."""
+
+    @property
+    def is_bull(self) -> bool:
+        """Whether this is a Bull queue, whose events come by Pub/Sub instead of a stream."""
+        return self.major == LEGACY_BULL_VERSION and not self.cursor
+
+    @property
+    def wipes(self) -> list[Hole]:
+        """The holes in which the queue was deleted or rolled back, along with its ID counter."""
+        return [hole for hole in self.holes if hole.wipe in ("reset", "rollback")]
+
+    @property
+    def last_wipe_step(self) -> int:
+        """The step of the last of `wipes`, or -1."""
+        return max((hole.step for hole in self.wipes), default=-1)
+
+    @property
+    def was_reset(self) -> bool:
+        """Whether the whole queue was deleted."""
+        return any(hole.wipe == "reset" for hole in self.holes)
+
+    def is_blind_after(self, step: int) -> bool:
+        """Return whether there is a blind hole after a step."""
+        return any(hole.is_blind and hole.step > step for hole in self.holes)
+
+    def get_held_fields(self, name: str, owner_id: str, serial: int) -> list[str]:
+        """Return the fields of the job that was held behind a job with this deduplication ID."""
+        held = self.held.get(name)
+        if held and held.owner_id == owner_id and held.owner_serial in (serial, None):
+            return held.fields
+        return []

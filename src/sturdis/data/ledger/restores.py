@@ -1,0 +1,176 @@
+"""Enters a restore into the ledger, as a sighting of each job that it has written."""
+
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from sturdis.access.bullmq import export_format, rules
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine
+from sturdis.data.ledger import lines
+from sturdis.data.ledger.queues import QueueHistory, RestoreSighting
+from sturdis.data.ledger.table import IS_UNFINISHED, SUPERSEDED, Ledger
+from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.text import to_bytes
+
+
+class RestoredJob(NamedTuple):
+    """A job as a restore has written it."""
+
+    id: bytes
+    timestamp: bytes
+    state: str = ""
+    """Its state after the restore, or an empty string if that is unknown."""
+    due_ms: int | None = 0
+    """For an orphan that a repair has requeued, the argument of `rules.as_queued`."""
+
+
+class Restore(Struct, kw_only=True):
+    """One write of lost jobs to a queue."""
+
+    time_ms: int
+    jobs: Sequence[RestoredJob] = ()
+    may_include: Callable[[bytes, bytes], bool] | None = None
+    """Selects the jobs by ID and timestamp, if they are not listed."""
+    event: str = ""
+    """The queue's last event at that time. It shows which events and holes came later."""
+    counter: int = 0
+    losses: Collection[int] = ()
+    """The open losses that the jobs can be from."""
+    is_of_new_loss: bool = False
+    """Whether they can also be from a loss since the first census."""
+    knows_ids: bool = False
+    """Whether `jobs` have the IDs that they got. Otherwise, each may have been renamed."""
+    has_found_deletion: bool = False
+    """Whether the restore had proof of a deletion since the first census."""
+    is_repair: bool = False
+    """Whether orphans were put back into a state."""
+    is_erased: bool = False
+    """See `RestoreSighting`."""
+    unseen_until_ms: int = 0
+    """If the record after the restore is incomplete, the end of that hole."""
+
+    @property
+    def position(self) -> tuple[int, ...]:
+        """The place of the restore among the events of its queue."""
+        return event_sort_key(self.event) or (self.time_ms, 0)
+
+
+class _Row(NamedTuple):
+    serial: int
+    id: bytes
+    state: str
+    event: str
+    loss: int | None
+    is_lost: bool
+    is_parent: bool
+
+
+def enter_restore(ledger: Ledger, queue: QueueHistory, restore: Restore) -> set[int]:
+    """Record a restore at the current step, and return the open losses that it has jobs of."""
+    ledger.advance()  # for a deletion that is only proven later
+    step = ledger.advance()
+    jobs = restore.jobs
+    if restore.may_include:
+        # Without a hole, nothing shows which of the jobs were already lost.
+        last_step = queue.holes[-1].step if queue.holes else step
+        condition = f"timestamp NOT NULL AND (is_lost OR ({IS_UNFINISHED} AND seen < ?))"
+        known = ledger.select(queue, "id, timestamp", condition, last_step)
+        jobs = [RestoredJob(*job) for job in known if restore.may_include(*job)]
+    rows = [row for job in jobs if (row := _enter_job(ledger, queue, restore, job, step))]
+    queue.was_found_deleted |= restore.has_found_deletion
+    if restore.has_found_deletion and queue.holes:
+        queue.holes[-1].wipe = queue.holes[-1].wipe or "drain"
+    if rows:
+        queue.restores.append(RestoreSighting(step, restore.counter, restore.is_erased))
+    return {row.loss for row in rows if row.loss is not None}
+
+
+def _enter_job(
+    ledger: Ledger, queue: QueueHistory, restore: Restore, job: RestoredJob, step: int
+) -> _Row | None:
+    # A job that has completed stays finished, whatever was done with its copy.
+    condition = "id IN (?, ?) AND timestamp = ? AND state != 'completed' AND (restored_ms < ?"
+    condition += " OR is_lost)" if job.state == SUPERSEDED else ")"  # a replacement has no time
+    ids = (job.id, job.id.removesuffix(b"-" + job.timestamp))
+    found = ledger.select(
+        queue, ", ".join(_Row._fields), condition, *ids, job.timestamp, restore.time_ms
+    )
+    rows = (row for row in map(_Row._make, found.fetchall()) if _is_source(row, restore))
+    if (row := next(rows, None)) is None:
+        return None
+
+    # A restore keeps a job's ID if that is free.
+    is_other = "id = ? AND holds_id AND serial != ?"
+    holds_id = row.id == job.id and job.state != SUPERSEDED
+    if holds_id and not restore.knows_ids:
+        # During a hole, a job that the ledger has never seen can have taken it.
+        is_newer = f"{is_other} AND {IS_UNFINISHED} AND seen > ?"
+        holds_id = not (
+            (restore.is_erased and restore.unseen_until_ms)
+            or ledger.has(queue, is_newer, row.id, row.serial, queue.last_wipe_step)
+        )
+    if holds_id:
+        ledger.update(queue, "holds_id = 0", is_other, row.id, row.serial)
+
+    serials = [row.serial]
+    if held := _apply_state(ledger, queue, restore, job, row):
+        serials.append(ledger.add_job(queue, held))
+    ledger.update(
+        queue,
+        "seen_before_restore = coalesce(seen_before_restore, CASE WHEN serial = ?1 THEN seen END),"
+        " seen = ?2, restored = ?2, restored_ms = ?3, event = ?4, holds_id = ?5 OR serial != ?7,"
+        " unseen_until_ms = ?6, is_lost = 0, is_early = 1, is_removed = 0, is_displaced = 0,"
+        " other_timestamp = NULL",
+        f"serial IN ({', '.join(map(str, serials))})",
+        row.serial if _was_expected(row) else None,
+        step,
+        restore.time_ms,
+        max(row.event, restore.event, key=event_sort_key),
+        holds_id,
+        restore.unseen_until_ms,
+        row.serial,
+    )
+    return row
+
+
+def _was_expected(row: _Row) -> bool:
+    """Return whether the ledger had a job as being on the server."""
+    return not row.is_lost and row.state != ORPHANED
+
+
+def _is_source(row: _Row, restore: Restore) -> bool:
+    """Return whether a restore can have written this copy of a job."""
+    if restore.is_repair:
+        return row.state == ORPHANED or (row.is_lost and not row.is_parent)
+    return row.loss in restore.losses or (restore.is_of_new_loss and not row.is_lost)
+
+
+def _apply_state(
+    ledger: Ledger, queue: QueueHistory, restore: Restore, job: RestoredJob, row: _Row
+) -> JobLine | None:
+    """Change the state of a job that a restore does not write as it was saved.
+
+    Return the job that it has held back, if the restore has added that one too.
+    """
+    if job.state == SUPERSEDED:
+        ledger.update(queue, "state = ?", "serial = ?", SUPERSEDED, row.serial)
+        return None
+    line = lines.get_job(ledger, queue, row.serial) if row.state in ("active", ORPHANED) else None
+    if line is None or job.state == "active":
+        return None
+    held = rules.extract_deferred_job(line, restore.time_ms)
+    has_released = held and restore.may_include and restore.may_include(*_identify(held))
+    if job.state == "failed" or has_released:
+        line = rules.prepare_for_restore(line, "interrupted", restore.time_ms)
+    elif job.state:
+        line, held = rules.as_queued(line, job.due_ms), None
+    else:
+        return None
+    changes = "line = ?, state = ?, place = NULL, changed = 0"
+    ledger.update(queue, changes, "serial = ?", export_format.encode(line), line.state, row.serial)
+    return held
+
+
+def _identify(job: JobLine) -> tuple[bytes, bytes]:
+    return to_bytes(job.id), to_bytes(job.fields["timestamp"])

@@ -1,0 +1,99 @@
+"""Gives a missing job its verdict, from the holes in the record since its last sighting."""
+
+from collections.abc import Iterable
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
+from sturdis.data.ledger.rollbacks import JobSurvival, SnapshotCutoff
+
+Verdict = Literal["finished", "lost", "unsure", "presumed"]
+"""What has become of a missing job.
+
+- `finished`: its end was recorded.
+- `lost`: it cannot have run.
+- `unsure`: it may have run, and it may have been deleted before that.
+- `presumed`: it may have run, and nothing shows that it was deleted.
+"""
+
+Wipe = Literal["", "reset", "rollback", "drain", "eviction"]
+"""A deletion that is proven. Only a `reset` is known to take every job of the queue."""
+
+
+class MissingJob(Struct, frozen=True, gc=False, kw_only=True):
+    """What was observed about a job that is not in any state of its queue."""
+
+    seen: int
+    """The step of its last sighting. Steps put sightings and holes in order."""
+    due_ms: int = 0
+    has_ended: bool = False
+    has_hash: bool = False
+    """Whether it has only lost its place. No worker has taken it then."""
+    was_unsure: bool = False
+    """Whether it may have run before an earlier loss."""
+    unseen_until_ms: int = 0
+    """The end of a hole in the record of this job alone, or 0."""
+    age: tuple[int, int] | None = None
+    """Its generated ID or 0, and its timestamp, if they tell which snapshots contain it."""
+
+    def could_start_by(self, time_ms: int) -> bool:
+        """Return whether a worker could have started the job by a time."""
+        return self.due_ms <= time_ms + MAX_CLOCK_SKEW_MS
+
+
+class Hole(Struct, kw_only=True):
+    """A point at which the record of a queue is incomplete."""
+
+    step: int
+    until_ms: int
+    is_blind: bool
+    """Whether workers could run jobs unseen."""
+    wipe: Wipe = ""
+    cutoff: SnapshotCutoff | None = None
+    """If the server has loaded a snapshot, the bounds on the jobs that it came back with."""
+    hides_survivors: bool = False
+    """Whether those jobs could run before the backup was following the queue again."""
+    may_reuse_ids: bool = False
+    """Whether new jobs may have taken the IDs of older ones, without a recorded event."""
+    has_reused_ids: bool = False
+    """Whether that is proven for all jobs, in this hole or in another with this flag."""
+    reason: str = ""
+    """Why the events are missing, as in `follow.EventBatch`."""
+
+    def locate(self, job: MissingJob) -> JobSurvival:
+        """Return whether a job that was on the server before this hole was there after it."""
+        if self.cutoff is not None:
+            return self.cutoff.locate(*job.age) if job.age else "unknown"
+        return "lost" if self.wipe == "reset" else "unknown"
+
+
+def judge(job: MissingJob, holes: Iterable[Hole]) -> Verdict:
+    """Return a job's verdict. `holes` are those of its queue, in order."""
+    if job.has_ended:
+        return "finished"
+    holes = [hole for hole in holes if hole.step > job.seen]
+    if job.has_hash or not _could_run_unseen(job, holes):
+        return "unsure" if job.was_unsure else "lost"
+    return "unsure" if find_wipe(job, holes) else "presumed"
+
+
+def find_wipe(job: MissingJob, holes: Iterable[Hole]) -> Hole | None:
+    """Return the first proven deletion that can have taken a job since its last sighting."""
+    wipes = (hole for hole in holes if hole.wipe and hole.step > job.seen)
+    return next((hole for hole in wipes if hole.locate(job) != "kept"), None)
+
+
+def _could_run_unseen(job: MissingJob, holes: Iterable[Hole]) -> bool:
+    if job.unseen_until_ms and job.could_start_by(job.unseen_until_ms):
+        return True
+    may_exist = True
+    for hole in holes:
+        # A snapshot can bring back a job that an earlier deletion took.
+        may_exist |= hole.wipe == "rollback" or hole.cutoff is not None
+        may_survive = may_exist and hole.locate(job) != "lost"
+        is_exposed = (may_exist and hole.is_blind) or (may_survive and hole.hides_survivors)
+        if is_exposed and job.could_start_by(hole.until_ms):
+            return True
+        may_exist = may_survive
+    return False

@@ -1,0 +1,124 @@
+"""Generated histories of one queue, entered into the ledger without a server."""
+
+import random
+from itertools import count
+
+import pytest
+
+from sturdis.access.bullmq import export_format
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.spill import temporary_database
+from sturdis.data.ledger import events, lines, table
+from sturdis.data.ledger.losses import Circumstances, group_missing_jobs
+from sturdis.data.ledger.restores import Restore, RestoredJob, enter_restore
+from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.queues import Queue
+
+pytestmark = pytest.mark.pure
+
+
+class Simulation:
+    """A stand-in for a queue. It reports to the ledger, and knows what has really happened."""
+
+    def __init__(self, database, major=5):
+        self.ledger = table.Ledger(database, "file")
+        self.queue = self.ledger.get_queue(Queue("bull", "mails"))
+        self.queue.major = major
+        self.clock = count(1_700_000_000_000)
+        self.counter = 0
+        self.waiting = {}
+        """The timestamp of the job with each ID."""
+        self.lost = {}
+        self.ran_unseen = set()
+
+    def report(self, job, state, **details):
+        event = f"{next(self.clock)}-0"
+        change = JobChange(job, event, state, event if "fields" in details else "", **details)
+        events.apply_change(self.ledger, self.queue, change, is_early=True)
+
+    def add(self):
+        self.counter += 1
+        job, timestamp = str(self.counter), str(next(self.clock))
+        self.waiting[job] = timestamp
+        self.report(job, "waiting", fields={"timestamp": timestamp}, place="")
+
+    def run(self):
+        for job in [*self.waiting][:1]:
+            del self.waiting[job]
+            self.report(job, "completed")
+
+    def flush(self, *, unseen_runs=None):
+        for job in [*self.waiting][: unseen_runs or 0]:
+            self.ran_unseen.add(self.waiting[job])
+        self.lost |= {timestamp: job.partition("-")[0] for job, timestamp in self.waiting.items()}
+        self.waiting, self.counter = {}, 0
+        is_blind = unseen_runs is not None
+        self.ledger.add_hole(
+            self.queue, next(self.clock), is_blind=is_blind, wipe="reset", reason="reset"
+        )
+
+    def restore(self, limit):
+        jobs = []
+        for timestamp, job in [*self.lost.items()][:limit]:
+            del self.lost[timestamp]
+            new_id = f"{job}-{timestamp}" if job in self.waiting else job
+            self.waiting[new_id] = timestamp
+            self.counter = max(self.counter, int(job))
+            jobs.append(RestoredJob(new_id.encode(), timestamp.encode(), "wait"))
+        restore = Restore(time_ms=next(self.clock), jobs=jobs, is_of_new_loss=True, knows_ids=True)
+        enter_restore(self.ledger, self.queue, restore)
+
+    def conclude(self):
+        """Take a census, and return the doubt of each missing job by its timestamp."""
+        for job, timestamp in self.waiting.items():
+            self.ledger.mark_present(self.queue, job.encode(), timestamp.encode(), "waiting")
+        events.undo_changes_of_other_jobs(self.ledger, self.queue)
+        groups = group_missing_jobs(self.ledger, self.queue, Circumstances("flush"))
+        return {
+            lines.get_job(self.ledger, self.queue, serial).fields["timestamp"]: member.doubt
+            for group in groups.values()
+            for serial, member in group.members.items()
+            if not member.is_back
+        }
+
+
+@pytest.fixture
+def database():
+    with temporary_database(table.SCHEMA) as database:
+        yield database
+
+
+@pytest.mark.parametrize("has_outages", [False, True])
+@pytest.mark.parametrize("seed", range(100))
+def test_exactly_the_deleted_jobs_are_missing_after_any_losses_and_restores(
+    database, seed, has_outages
+):
+    generator = random.Random(seed)  # noqa: S311  no secret
+    queue = Simulation(database)
+    for _step in range(40):
+        action = generator.choice(["add", "add", "add", "run", "flush", "restore"])
+        if action == "flush":
+            queue.flush(unseen_runs=generator.choice([None, 0, 2]) if has_outages else None)
+        elif action == "restore":
+            queue.restore(limit=generator.choice([1, 3, 99]))
+        else:
+            getattr(queue, action)()
+
+    doubts = queue.conclude()
+    assert doubts.keys() == queue.lost.keys()
+    assert {doubts[job] for job in queue.ran_unseen & doubts.keys()} <= {"may_have_run"}
+    assert {*doubts.values()} <= ({"", "may_have_run"} if has_outages else {""})
+
+
+@pytest.mark.parametrize(("is_empty", "doubts"), [(True, {"1": ""}), (False, {})])
+def test_end_after_an_empty_restart_is_not_that_of_an_older_bull_job(database, is_empty, doubts):
+    queue = Simulation(database, major=2)
+    fields = queue.ledger.build_line_fields(queue.queue)
+    job = JobLine(id="1", state="waiting", place="", fields={"timestamp": "1"}, major=2, **fields)
+    queue.ledger.add_initial_jobs(queue.queue, [(job, export_format.encode(job))])
+    hole = queue.ledger.add_hole(queue.queue, 2, is_blind=False, wipe="", reason="unsubscribed")
+    queue.report("1", "completed")
+    if is_empty:
+        hole.wipe, hole.may_reuse_ids, hole.has_reused_ids = "reset", True, True
+
+    assert queue.conclude() == doubts
