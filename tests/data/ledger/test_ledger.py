@@ -122,3 +122,27 @@ def test_end_after_an_empty_restart_is_not_that_of_an_older_bull_job(database, i
         hole.wipe, hole.may_reuse_ids, hole.has_reused_ids = "reset", True, True
 
     assert queue.conclude() == doubts
+
+
+def test_jobs_of_every_restore_batch_may_have_run_before_an_unseen_deletion(database):
+    queue = Simulation(database)
+    for _job in range(4):
+        queue.add()
+    queue.flush()
+    queue.restore(limit=2)
+    queue.restore(limit=2)
+    queue.ledger.add_hole(queue.queue, next(queue.clock), is_blind=True, wipe="", reason="trimmed")
+    queue.waiting = {}
+    for batch in queue.queue.restores:
+        queue.ledger.prove_wipe(queue.queue, "reset", batch.step, next(queue.clock))
+    assert [*queue.conclude().values()] == ["may_have_run"] * 4
+
+
+def test_restored_job_that_fails_and_is_deleted_again_is_missing(database):
+    queue = Simulation(database)
+    queue.add()
+    queue.flush()
+    queue.restore(limit=1)
+    queue.report("1", "failed")
+    queue.flush()
+    assert queue.conclude().keys() == queue.lost.keys()

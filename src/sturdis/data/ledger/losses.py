@@ -85,13 +85,6 @@ class JobGroup:
     """The number of further lost jobs whose data was never read."""
     noticed_ms: int = 0
 
-    def put(self, serial: int, member: Member) -> None:
-        """Add a job. One that was restored, and is gone again, no longer counts as back."""
-        if earlier := self.members.get(serial):
-            self.lost -= earlier.is_back
-            self.back -= earlier.is_back
-        self.members[serial] = member
-
 
 class _Row(NamedTuple):
     serial: int
@@ -318,7 +311,7 @@ class _Grouping:
             return "remove"
         if absence.verdict == "presumed":
             return UNKNOWN
-        if absence.row.serial in queue.reuse.overwritten:
+        if absence.row.serial in queue.reuse.overwritten or absence.row.serial in queue.evicted:
             return "eviction"
         if absence.job.has_hash and queue.has_evictions:
             return "eviction"
@@ -392,9 +385,13 @@ class _Grouping:
         if not row.has_line:
             group.unsaved += absence.verdict in ("lost", "unsure")
             return
+        if earlier := group.members.get(row.serial):  # it was restored, and is lost again
+            if absence.is_over:  # it has finished in between
+                return
+            group.lost -= earlier.is_back
+            group.back -= earlier.is_back
 
-        member = self._build_member(absence, kind, is_quiet=is_quiet)
-        group.put(row.serial, member)
+        group.members[row.serial] = member = self._build_member(absence, kind, is_quiet=is_quiet)
         # Without a deletion, a scheduler that is gone was most likely removed on purpose.
         is_abandoned = row.scheduler and kind not in (*DATA_LOSS_KINDS, "del")
         is_abandoned = is_abandoned and not (is_quiet or absence.is_over)
@@ -464,9 +461,10 @@ class _Grouping:
 
         group = self._groups[kind]
         # Somebody may still want to retry the failed jobs that were deleted in bulk.
-        group.offered += row.state == "failed" and bool(wipe or kind == "clean")
+        is_evicted = queue.has_evictions and kind != "remove"
+        group.offered += row.state == "failed" and bool(wipe or kind == "clean" or is_evicted)
         doubts: dict[DeletionKind, RestoreCaveat] = {"remove": "removed", UNKNOWN: "vanished"}
-        group.put(row.serial, Member(doubts.get(kind, ""), restored_ms=row.restored_ms))
+        group.members[row.serial] = Member(doubts.get(kind, ""), restored_ms=row.restored_ms)
 
 
 def _has_option(job: JobLine | None, option: str) -> bool:

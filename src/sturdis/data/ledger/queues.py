@@ -86,6 +86,8 @@ class QueueHistory:
     """By the step of a hole, how many jobs can have run between the last read and that hole."""
     reuse: IdReuse = field(default_factory=IdReuse)
 
+    evicted: set[int] = field(default_factory=set)
+    """The serial numbers of missing jobs that another key still refers to after an eviction."""
     stopped_schedulers: set[bytes] = field(default_factory=set)
     """The job ID prefixes of the schedulers in open losses that the server still lacks."""
     running_schedulers: set[bytes] = field(default_factory=set)

@@ -248,7 +248,9 @@ class Ledger:
         holes = [hole for hole in queue.holes if after < hole.step < before]
         if not holes:  # a restore leaves the step before its own free
             self.step = max(self.step, before - 1)
-            holes = [Hole(step=before - 1, until_ms=time_ms, is_blind=False, reason=wipe)]
+            # An obliterate leaves the markers, so it can also have happened in a later hole.
+            is_blind = queue.is_blind_after(after)
+            holes = [Hole(step=before - 1, until_ms=time_ms, is_blind=is_blind, reason=wipe)]
             queue.holes = sorted((*queue.holes, *holes), key=lambda hole: hole.step)
         holes[-1].wipe = wipe
         return holes

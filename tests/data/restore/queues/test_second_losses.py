@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
+from sturdis.access.local import clock
 from sturdis.data.archive import receipts
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.losses import RestoreMarkers, short_id
@@ -342,8 +343,27 @@ def test_acknowledging_a_loss_does_not_make_its_completed_jobs_restorable(backup
 def test_evicted_bull_job_is_lost_if_its_id_is_still_waiting(backup_env):
     backup_env.app(build_add_script("mails", 4), "bull")
     with backup_env.backed_up():
-        evict_keys(backup_env.server, "bull:mails:2")
+        evict_keys(backup_env.server, "bull:mails:1")
     assert backup_env.losses() == [({"mails": 1}, False)]
     backup_env.restore_losses()
     assert list_waiting_jobs(backup_env) == [1, 2, 3, 4]
-    assert backup_env.server.call("HEXISTS", "bull:mails:2", "data")
+    assert backup_env.server.call("HEXISTS", "bull:mails:1", "data")
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("is_scheduler_evicted", [False, True])
+def test_evicted_job_of_a_bull_scheduler_is_not_presumed_to_have_run(
+    backup_env, is_scheduler_evicted
+):
+    call = backup_env.server.call
+    backup_env.app("await queue('mails').add({}, { repeat: { every: 1000 } });", "bull")
+    (job,) = call("ZRANGE", "bull:mails:delayed", 0, -1)
+    with backup_env.backed_up():
+        wait_until(lambda: clock.now_ms() > int(job.rpartition(b":")[2]), "the job is due")
+        keys = ["bull:mails:delayed", b"bull:mails:" + job]
+        evict_keys(backup_env.server, *keys, *["bull:mails:repeat"] * is_scheduler_evicted)
+    assert backup_env.losses() == [({"mails": 1}, False)]
+    backup_env.restore_losses()
+    backup_env.restart(backup_env.save())
+    assert backup_env.unfinished("mails") == 1
+    assert backup_env.server.call("ZCARD", "bull:mails:repeat") == 1

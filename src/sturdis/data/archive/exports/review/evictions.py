@@ -46,7 +46,7 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
             _exclude_completed_orphans(ledger, queue, conn, live_queue)
             if evictions or has_drained_ids:
                 traceless[queue.name] = _mark_stubs(period, queue, conn, live_queue)
-            if queue.is_blind_after(0) and not queue.wipes:
+            if evictions and queue.is_blind_after(0) and not queue.wipes:
                 _mark_dangling_ids(ledger, queue, conn, live_queue)
             unexplained -= _count_missing_keys(ledger, queue)
             unexplained -= _mark_childless_parents(ledger, queue, conn, live_queue)
@@ -126,6 +126,7 @@ def _mark_dangling_ids(
         hashes = _read_hashes(conn, live_queue, listed, "timestamp")
         for job in (job for job, values in zip(listed, hashes, strict=True) if values == (None,)):
             ledger.update(queue, "seen = ?", "serial = ?", ledger.advance(), serials[job])
+            queue.evicted.add(serials[job])
 
 
 def _count_runs(conn: RedisConnection, queue: Queue, job: bytes) -> int:
@@ -197,9 +198,26 @@ def _mark_stopped_schedulers(
         is_stopped = "1" if live_due is None else "presence = '' AND unseen_until_ms"
         condition = f"id = ? AND holds_id AND NOT is_lost AND {is_stopped} AND {_HAS_CONTENT}"
         for job in ledger.next_jobs.get_ids(to_bytes(scheduler.id), scheduler.due_ms):
+            if queue.is_blind_after(0) and not queue.wipes:
+                _mark_unstarted_job(ledger, queue, job, is_proven=live_due is not None)
             ledger.update(queue, changes, condition, b"%d" % scheduler.due_ms, job)
             if live_due is None:
                 queue.running_schedulers.discard(identity.get_scheduler_prefix(job))
+
+
+def _mark_unstarted_job(
+    ledger: Ledger, queue: QueueHistory, job: bytes, *, is_proven: bool
+) -> None:
+    """Count a scheduler's reference to its job as a sighting, since a start would advance it.
+
+    A scheduler that is gone proves nothing, but needs the job anyway.
+    """
+    is_next = f"id = ? AND holds_id AND {IS_EXPECTED} AND state != 'active'"
+    is_next += " AND presence != 'present'" if is_proven else ""
+    changes = "seen = ?, was_unsure = was_unsure OR (? AND presence = '')"
+    for (serial,) in ledger.select(queue, "serial", is_next, job).fetchall():
+        ledger.update(queue, changes, "serial = ?", ledger.advance(), not is_proven, serial)
+        queue.evicted.add(serial)
 
 
 def find_missing_schedulers(
