@@ -292,7 +292,7 @@ def run_probe_loop(
     and the reply timeout, in seconds. The server is not reported as ready until `confirm` passes.
     """
     delay = MIN_PROBE_SECONDS
-    while not (ready := _probe_start(address, life, emit, confirm)) and not stop.wait(delay):
+    while not (ready := _probe_start(address, life, emit, confirm, stop)) and not stop.wait(delay):
         delay = min(delay * 1.1, MAX_PROBE_SECONDS)
     delay = every
     while ready and not stop.wait(delay):
@@ -305,14 +305,20 @@ def run_probe_loop(
 
 
 def _probe_start(
-    address: ProbeAddress, start_count: int, emit: ProbeCallback, confirm: Callable[[], bool]
+    address: ProbeAddress,
+    start_count: int,
+    emit: ProbeCallback,
+    confirm: Callable[[], bool],
+    stop: threading.Event,
 ) -> bool:
     """Probe a starting server once; return whether it is ready."""
     is_confirmed = confirm()
     try:
         reply = ping(address, seconds=REPLY_TIMEOUT_SECONDS)
         if not reply.startswith((*liveness.READY_REPLY_PREFIXES, liveness.LOADING_REPLY_PREFIX)):
-            emit(ProbeReply(start_count, reply))
+            # The server may only just have begun to listen, and a wrong setting explains more.
+            if is_confirmed or confirm() or not stop.is_set():
+                emit(ProbeReply(start_count, reply))
             return False
         info = server_info(address)
     except (OSError, ValueError):
