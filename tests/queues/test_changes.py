@@ -233,7 +233,9 @@ def test_failed_children_are_restored_with_their_parent(conn, tmp_path):
         export.sync()
     assert apply_change(conn, action="remove", queue=queue, state="failed", ids=[b"1"]) == 1
     assert put_back(conn, tmp_path / "jobs") == 1
-    assert dump_queue(conn, queue) == before
+    after = dump_queue(conn, queue)
+    assert [name for name in after.pop("sturdis:removed") if name.startswith("batch ")]
+    assert after == before
     assert conn.call("ZSCORE", queue.key("1:unsuccessful"), "bull:children:8") == b"4"
 
 
