@@ -284,17 +284,19 @@ def test_restore_of_one_bull_queue_does_not_prove_that_others_were_flushed(backu
 
 
 @pytest.mark.tier("older-bullmq")
-def test_unrelated_orphan_does_not_reopen_a_loss(backup_env):
+def test_unrelated_orphan_is_a_new_loss_and_reopens_none(backup_env):
     backup_env.app(build_add_script("mails", 3), "bull")
     with backup_env.backed_up():
         evict_keys(backup_env.server, "bull:mails:wait")
     with backup_env.backed_up():
         backup_env.restore_losses()
         backup_env.app(build_finish_script("mails", 3), "bull")
+    earlier = backup_env.export()
     backup_env.app(build_add_script("mails", 1), "bull")
     backup_env.server.call("DEL", "bull:mails:wait", "bull:mails:sturdis:removed")
     backup_env.export(backup_env.export())
-    assert backup_env.losses() == []
+    (loss,) = backup_env.held()
+    assert (loss.export_ms >= earlier.time_ms, loss.counts) == (True, (1,))
 
 
 def test_evicted_scheduler_stays_lost_although_its_job_remains(backup_env):

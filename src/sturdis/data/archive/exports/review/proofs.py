@@ -79,7 +79,9 @@ def _prove_wipe(
 
 def _may_hide_adds(period: Period, queue: QueueHistory, hole: Hole) -> bool:
     """Return whether jobs can have been added unseen. Bull's subscription ends with its server."""
-    return hole.is_blind or (queue.is_bull and period.restart is not None)
+    if queue.is_bull:
+        return hole.is_blind or period.restart is not None
+    return hole.is_blind and hole.reason != "rollback"  # the stream has every event since then
 
 
 def prove_empty_restart(period: Period) -> None:
