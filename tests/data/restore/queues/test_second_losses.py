@@ -359,10 +359,10 @@ def test_evicted_job_of_a_bull_scheduler_is_not_presumed_to_have_run(
 ):
     call = backup_env.server.call
     backup_env.app("await queue('mails').add({}, { repeat: { every: 1000 } });", "bull")
-    (job,) = call("ZRANGE", "bull:mails:delayed", 0, -1)
+    (job,) = call("KEYS", "bull:mails:repeat:*")
     with backup_env.backed_up():
         wait_until(lambda: clock.now_ms() > int(job.rpartition(b":")[2]), "the job is due")
-        keys = ["bull:mails:delayed", b"bull:mails:" + job]
+        keys = ["bull:mails:delayed", "bull:mails:wait", job]  # it may have been due at once
         evict_keys(backup_env.server, *keys, *["bull:mails:repeat"] * is_scheduler_evicted)
     assert backup_env.losses() == [({"mails": 1}, False)]
     backup_env.restore_losses()

@@ -40,8 +40,8 @@ class _Part:
     top_urgency: int = 0
     last_id: int = 0
     has_ended_restore: bool = False
-    may_lack_schedulers: bool = False
-    """Whether a scheduler can be gone although its job is not."""
+    is_eviction: bool = False
+    """Whether a job in an export can still lack its scheduler, or its set of children."""
 
 
 class OpenLosses:
@@ -94,7 +94,7 @@ class OpenLosses:
         ledger = self._period.ledger
         if any(ledger.get_queue(name).is_unchanged for name in names):
             raise QueueChangedError
-        parts = {name: _Part(may_lack_schedulers=loss.kind == "eviction") for name in names}
+        parts = {name: _Part(is_eviction=loss.kind == "eviction") for name in names}
         settled = {name: get_settled_jobs(loss.settled, name) for name in names}
         numbers: Counter[Queue] = Counter()
         for line in lines:
@@ -147,7 +147,7 @@ class OpenLosses:
         is_orphan = exported is not None and (
             exported.state == ORPHANED
             or stuck.has_unknown_children(exported)
-            or bool(scheduler and part.may_lack_schedulers)
+            or (part.is_eviction and bool(scheduler or (job.was_orphaned and job.dependencies)))
         )
         if earlier_loss:  # 0.7.0 has recorded it twice, so it was back in between
             self._parts.get((earlier_loss, queue.name), part).settled.add(number)
@@ -236,7 +236,7 @@ class OpenLosses:
             is_optional = (scheduler or urgency == _FAILED_URGENCY) and not restored_ms
             is_waived = is_optional and part.has_ended_restore
             is_waived = is_waived or scheduler in queue.running_schedulers
-            is_stopped = part.may_lack_schedulers and scheduler in queue.stopped_schedulers
+            is_stopped = part.is_eviction and scheduler in queue.stopped_schedulers
             if is_stopped and not (restored_ms or part.has_ended_restore):
                 is_seen = is_waived = False  # noqa: PLW2901
             if is_seen:

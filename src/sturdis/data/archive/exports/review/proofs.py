@@ -99,8 +99,17 @@ def prove_empty_restart(period: Period) -> None:
             is_restart = hole.reason != "trimmed" or hole.until_ms > latest_ms
             hole.wipe = "reset"
             hole.may_reuse_ids, hole.has_reused_ids = _may_hide_adds(period, queue, hole), True
-            if is_restart:
+            if is_restart or _has_counter_fallen_in(period, queue, hole):
                 break
+
+
+def _has_counter_fallen_in(period: Period, queue: QueueHistory, hole: Hole) -> bool:
+    """Return whether a job was given an old ID between a hole and the next."""
+    exported = period.feeds[queue.name].exported
+    end = min((later.step for later in queue.holes if later.step > hole.step), default=hole.step)
+    condition = "NOT (is_initial OR restored) AND seen BETWEEN ? AND ? AND CAST(id AS INTEGER) <= ?"
+    counter = exported.progress.last_id if exported else 0
+    return any(period.ledger.iter_generated_jobs(queue, condition, hole.step, end, counter))
 
 
 def compare_counters(period: Period, queue: QueueHistory, now: QueueCounters | None) -> None:
