@@ -205,6 +205,7 @@ def _iter_lost_jobs(store: Store, base: ExportRecord) -> Iterator[tuple[Queue, s
             for line, _content in storage.read_lines(store, storage.read_loss_record(store, loss)):
                 if (
                     isinstance(line, JobLine)
+                    and line.doubt not in ("removed", "reused")
                     and (name := restore_file.get_line_queue(line)) in loss.queues
                 ):
                     yield from ((name, line.id), (name, Conflict.from_job(line).new_id))

@@ -151,7 +151,7 @@ class LiveCensus:
         may_hide_orphan = ledger.has_missing_jobs(queue) and ledger.has(queue, "scheduler NOT NULL")
         has_extra_hashes = ledger.count(queue, _IS_FOUND) - finished > listed
         if may_hide_orphan or has_extra_hashes or ledger.has(queue, f"is_lost AND {_IS_FOUND}"):
-            self._find_orphans()
+            self._find_orphans(has_marks=bool(state and state.progress.marks))
         self._find_running_schedulers()
         return state
 
@@ -208,11 +208,12 @@ class LiveCensus:
             self._period.feeds[queue.name].unchecked.update(serial for (serial,) in unchecked)
             ledger.update(queue, "presence = 'present'", "changed > ? AND NOT is_displaced", step)
 
-    def _find_orphans(self) -> None:
+    def _find_orphans(self, *, has_marks: bool) -> None:
         """Find the jobs that have a hash, but are not in any state's list or set."""
         ledger, queue = self._ledger, self._queue
         ledger.update(queue, "presence = 'unplaced'", f"(is_early OR is_lost) AND {_IS_FOUND}")
-        skipped_states = () if queue.is_bull or queue.holes else ("completed",)
+        # A correction, which leaves marks, can complete a job without an event.
+        skipped_states = () if queue.is_bull or queue.holes or has_marks else ("completed",)
         query = (
             "UPDATE jobs SET presence = 'present' WHERE queue = ? AND presence = 'unplaced'"
             " AND id IN (?2, ?3) AND (id = ?2 OR timestamp = ?4)"
