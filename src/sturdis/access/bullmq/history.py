@@ -37,7 +37,7 @@ class RestoredBatch(NamedTuple):
     """The record that jobs.lua writes along with a batch of jobs."""
 
     time_ms: int
-    """Later than that of the queue's previous batch."""
+    """Later than the time of the queue's previous batch."""
     file: str
     event: str
     """The queue's last event, or an empty string if it had none."""

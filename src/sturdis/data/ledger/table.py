@@ -231,7 +231,7 @@ class Ledger:
             step=self.advance(), until_ms=until_ms, is_blind=is_blind, wipe=wipe, reason=reason
         )
         queue.holes.append(hole)
-        # The events with an orphan's ID may now be those of a new job.
+        # The events with an orphan's ID may now belong to a new job.
         self.update(queue, "holds_id = 0", "is_lost AND holds_id")
         return hole
 

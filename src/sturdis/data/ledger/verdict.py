@@ -69,7 +69,7 @@ class Hole(Struct, kw_only=True):
 
 
 def judge(job: MissingJob, holes: Iterable[Hole]) -> Verdict:
-    """Return a job's verdict. `holes` are those of its queue, in order."""
+    """Return a job's verdict. `holes` lists its queue's holes, in order."""
     if job.has_ended:
         return "finished"
     holes = [hole for hole in holes if hole.step > job.seen]

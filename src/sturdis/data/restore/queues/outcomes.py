@@ -80,7 +80,7 @@ class QueueRestoreRequest(Struct, frozen=True):
     only: bool = False
     """Whether to restore only the first deletion after the given time or position."""
     is_by_id: bool = False
-    """Whether the point is that of a loss whose ID the user has passed."""
+    """Whether the point belongs to a loss whose ID the user has passed."""
     server: str | None = None
     """The temporary server's binary, or None to use a compatible installed one."""
     is_current: bool = True

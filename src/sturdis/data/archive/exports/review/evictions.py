@@ -144,7 +144,7 @@ def _exclude_completed_orphans(
     hashes = _read_hashes(conn, live_queue, (job for _serial, job in rows), *fields)
     for (serial, _job), values in zip(rows, hashes, strict=True):
         match values:
-            # An earlier end is that of a job that this one has overwritten.
+            # An earlier end belongs to a job that this one has overwritten.
             case (bytes(added), bytes(finished), bytes()) if as_int(added) <= as_int(finished):
                 ledger.update(queue, "presence = 'present'", "serial = ?", serial)
 
