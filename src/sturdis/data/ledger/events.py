@@ -80,7 +80,8 @@ def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_e
     step = ledger.advance()
     holder = find_holder(ledger, queue, change.id)
     if holder is None:
-        queue.has_strays |= not change.added
+        if not change.added:
+            queue.strays.setdefault(change.id, change.state)
         if queue.holes and not (change.added or queue.is_bull):
             queue.added_in_holes[change.id] = step
     elif event_sort_key(change.event) <= event_sort_key(holder.event):

@@ -60,6 +60,8 @@ class QueueHistory:
     """The value to which a restore must raise the ID counter."""
     is_unchanged: bool = False
     """Whether nothing has happened to the queue since the census. Its jobs are then not loaded."""
+    omitted: int | None = None
+    """If some jobs were not loaded because the server has them, how many are unfinished."""
 
     census_event: str = ""
     census_counter: int = 0
@@ -77,8 +79,8 @@ class QueueHistory:
     """The number of jobs that `clean` has removed. Its event lists no job IDs."""
     passed: int = 0
     """The number of jobs that were added and completed between two reads, and so have no row."""
-    has_strays: bool = False
-    """Whether there were events of jobs that the ledger does not have."""
+    strays: dict[str, str] = field(default_factory=dict)
+    """The first state in which events have shown each job that the ledger did not have."""
     was_found_deleted: bool = False
     """Whether a restore has recorded that it found a deletion, whose signs may now be gone."""
     throughput: Throughput = field(default_factory=Throughput)
@@ -119,6 +121,13 @@ class QueueHistory:
     def was_reset(self) -> bool:
         """Whether the whole queue was deleted."""
         return any(hole.wipe == "reset" for hole in self.holes)
+
+    @property
+    def unmoved(self) -> int:
+        """The number of omitted jobs that are unfinished and have had no event."""
+        # A removed job may have been a finished one.
+        moved = sum(state != "removed" for state in self.strays.values())
+        return 0 if self.omitted is None else self.omitted - moved
 
     def is_blind_after(self, step: int) -> bool:
         """Return whether there is a blind hole after a step."""

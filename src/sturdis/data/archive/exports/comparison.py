@@ -112,7 +112,9 @@ def _review(
     losses = retention.list_recorded_losses(newest, listing)
     try:
         with temporary_folder("status") as folder:
-            request = review.Review(store, server, FolderStore(str(folder)), losses, listing)
+            request = review.Review(
+                store, server, FolderStore(str(folder)), losses, listing, is_check=True
+            )
             return review.compare_with_server(request, newest)
     except ArchiveError as error:
         if error.code != "archive.damaged":

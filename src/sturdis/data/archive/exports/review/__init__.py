@@ -3,6 +3,7 @@
 run.py takes these steps:
 
 1. period.py enters an export, and open_losses.py the jobs that were already lost by then.
+   For a status, screening.py leaves out the jobs that the server still has.
 2. period.py replays the journal, with the restores that restores.py finds at their places in it.
 3. census.py marks the jobs that a later export or the live server has.
 4. proofs.py adds the deletions that counters prove, and evictions.py finds damaged jobs.

@@ -18,7 +18,7 @@ from sturdis.data.archive.exports import live
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.data.archive.exports.records import ExportQueueState, QueueCounters
-from sturdis.data.archive.exports.review.period import Period
+from sturdis.data.archive.exports.review.period import Period, QueueChangedError
 from sturdis.data.ledger import lines
 from sturdis.data.ledger.events import find_holder
 from sturdis.data.ledger.queues import QueueHistory
@@ -129,6 +129,7 @@ class LiveCensus:
     def take(self) -> ExportQueueState | None:
         """Mark the jobs that exist, and return the queue's state."""
         ledger, queue = self._ledger, self._queue
+        step = ledger.step
         state = live.read_states(self._conn, [self._live_queue]).get(self._live_queue)
         # Finished jobs matter only if something other than retention may have deleted them.
         needs_finished = queue.cleaned or queue.holes or not (queue.cursor or queue.is_bull)
@@ -147,6 +148,12 @@ class LiveCensus:
         self._apply_new_events()
 
         listed = count_unfinished(state.counts) if state else 0
+        if queue.omitted is not None:
+            unmoved = queue.unmoved + ledger.count(queue, f"{_IS_FOUND} AND changed <= ?", step)
+            has_deletion = queue.holes or queue.cleaned or ledger.has_missing_jobs(queue)
+            if has_deletion or queue.restores or unmoved > listed:
+                raise QueueChangedError
+            return state
         # A drain can drop a scheduler's job from the list, and leave a deleted job's ID there.
         may_hide_orphan = ledger.has_missing_jobs(queue) and ledger.has(queue, "scheduler NOT NULL")
         has_extra_hashes = ledger.count(queue, _IS_FOUND) - finished > listed
@@ -157,6 +164,8 @@ class LiveCensus:
 
     def has_unknown_jobs(self) -> bool:
         """Return whether a state has a job that the ledger lacks. A dangling ID is no job."""
+        if self._queue.omitted is not None:
+            raise QueueChangedError
         for ids in reader.scan_state_ids(self._conn, self._live_queue, FINISHED_STATES):
             unknown = [
                 job for job in ids if not find_holder(self._ledger, self._queue, to_text(job))

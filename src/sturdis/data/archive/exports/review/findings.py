@@ -165,7 +165,7 @@ def _may_have_run_untraced(period: Period, census: Census, name: Queue) -> bool:
     # Bull's workers can run a snapshot's jobs before the backup process has subscribed again.
     has_loaded = period.restart and not period.restart.is_empty
     queue = queues.get(name)
-    return bool(queue.has_strays or (has_loaded and queue.is_bull) if queue else has_loaded)
+    return bool(queue.strays or (has_loaded and queue.is_bull) if queue else has_loaded)
 
 
 def _describe_circumstances(period: Period, census: Census) -> dict[Queue, Circumstances]:

@@ -12,6 +12,7 @@ from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.table import IS_UNFINISHED
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_text
 
 LagCause = Literal["unread", "no_events", "gap", "no_data", "unannounced", "new"]
 
@@ -92,7 +93,8 @@ def add_job_data_lag(
     if not period.feeds[name].is_journaled:
         return
     has_no_data = f"line IS NULL AND {IS_UNFINISHED} AND presence = 'present' AND changed <= ?"
-    if ledger.has(queue, has_no_data, step):
+    unread = (to_text(job) for (job,) in ledger.select(queue, "id", has_no_data, step))
+    if any(queue.omitted is None or job not in queue.strays for job in unread):
         lags[name] = replace(lags.get(name, QueueLag(name, 0, "no_data")), since_ms=since_ms)
     elif has_unknown_jobs:
         lags.setdefault(name, QueueLag(name, since_ms, "unannounced"))

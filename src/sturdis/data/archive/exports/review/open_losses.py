@@ -67,7 +67,7 @@ class OpenLosses:
 
         Raises:
             ArchiveError: `archive.store`.
-            QueueChangedError: Such a queue was assumed to be unchanged.
+            QueueChangedError: Not all jobs of such a queue were loaded.
         """
         for loss in sorted(self._losses, key=lambda loss: loss.export_ms):
             unrestored = retention.get_missing_queues(loss, self._listing)
@@ -92,7 +92,8 @@ class OpenLosses:
         lines: Iterable[QueueRecord],
     ) -> None:
         ledger = self._period.ledger
-        if any(ledger.get_queue(name).is_unchanged for name in names):
+        queues = map(ledger.get_queue, names)
+        if any(queue.is_unchanged or queue.omitted is not None for queue in queues):
             raise QueueChangedError
         parts = {name: _Part(is_eviction=loss.kind == "eviction") for name in names}
         settled = {name: get_settled_jobs(loss.settled, name) for name in names}

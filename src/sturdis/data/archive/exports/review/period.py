@@ -33,7 +33,7 @@ _WIPES_BY_GAP: dict[str, Wipe] = {"reset": "reset", "rollback": "rollback"}
 
 
 class QueueChangedError(Exception):
-    """Raised if a seemingly unchanged queue has logged events, possibly due to a rollback."""
+    """Raised if a queue whose jobs were not all loaded turns out to need them."""
 
 
 class ServerRestart(NamedTuple):

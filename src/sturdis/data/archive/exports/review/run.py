@@ -6,11 +6,11 @@ Every function raises `ArchiveError` if the store fails or the export is damaged
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
 
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_format import ORPHANED, QueueRecord
@@ -27,7 +27,7 @@ from sturdis.data.archive.exports.records import (
     QueueCounters,
     RecordedLoss,
 )
-from sturdis.data.archive.exports.review import census, findings, lag, proofs, restores
+from sturdis.data.archive.exports.review import census, findings, lag, proofs, restores, screening
 from sturdis.data.archive.exports.review.findings import Census, LossFindings
 from sturdis.data.archive.exports.review.live_journal import LiveJournal
 from sturdis.data.archive.exports.review.lookahead import read_segments
@@ -48,8 +48,7 @@ Checkpoint = Callable[[], None]
 LineReader = Callable[[Store, ExportRecord, Checkpoint], Iterable[tuple[QueueRecord, bytes]]]
 
 
-@dataclass(frozen=True)
-class Review:
+class Review(Struct, frozen=True):
     """What a comparison reads and writes."""
 
     store: Store
@@ -64,6 +63,8 @@ class Review:
     read_lines: LineReader = storage.read_lines
     is_historical: bool = False
     """Whether the later export is old, so that the server's markers say nothing about it."""
+    is_check: bool = False
+    """Whether only losses matter, and not the jobs that the application has removed."""
 
 
 def compare_with_fallback(
@@ -108,7 +109,7 @@ def compare_with_export(
     # The file can also have a queue that its record lacks, if it was deleted mid-export.
     is_same_file = later.size == base.size and len(later.queues) == len(base.queues)
 
-    def compare(unchanged: Collection[Queue]) -> LossFindings:
+    def compare(review: Review, unchanged: Collection[Queue]) -> LossFindings:
         with _open_period(review, base, later, unchanged, skips_export=is_same_file) as opened:
             period, open_losses, finder = opened
             for segment in read_segments(review.store, period, names):
@@ -128,7 +129,7 @@ def compare_with_export(
                 review.store, period, open_losses, later, review.server, into=review.into
             )
 
-    return _skip_unchanged_queues(base, later, compare)
+    return _try_shortcuts(review, base, later, compare)
 
 
 def compare_with_server(review: Review, newest: ExportRecord) -> LossFindings:
@@ -149,13 +150,13 @@ def compare_with_server(review: Review, newest: ExportRecord) -> LossFindings:
         counters = live.read_counters(review.server.masters)
         states = review.server.read_states(names)
         start = Census(now_ms, now_ms, states, counters, newest.time_ms, only_db)
-        return _skip_unchanged_queues(base, start, partial(_compare_live, review, base, start))
+        return _try_shortcuts(review, base, start, partial(_compare_live, base, start))
 
     return compare_with_fallback(review.store, newest, compare)
 
 
 def _compare_live(
-    review: Review, base: ExportRecord, start: Census, unchanged: Collection[Queue]
+    base: ExportRecord, start: Census, review: Review, unchanged: Collection[Queue]
 ) -> LossFindings:
     with _open_period(review, base, start, unchanged, is_live=True) as (
         period,
@@ -181,7 +182,7 @@ def _compare_live(
                 # Counts race with the events of a busy queue.
                 is_idle = before and after and before.progress == after.progress
                 listed = count_unfinished(before.counts) if before and is_idle else 0
-                has_more = listed > period.ledger.count(queue, table.IS_UNFINISHED)
+                has_more = listed > queue.unmoved + period.ledger.count(queue, table.IS_UNFINISHED)
                 has_more = has_more and live_census.has_unknown_jobs()
             lag.add_job_data_lag(lags, period, queue, journal_step, has_unknown_jobs=has_more)
         if is_running:
@@ -203,16 +204,20 @@ def _compare_live(
         return replace(found, coverage=replace(coverage, lags=[*lags.values()]))
 
 
-def _skip_unchanged_queues(
-    base: ExportRecord, later: Census, compare: Callable[[Collection[Queue]], LossFindings]
+def _try_shortcuts(
+    review: Review,
+    base: ExportRecord,
+    later: Census,
+    compare: Callable[[Review, Collection[Queue]], LossFindings],
 ) -> LossFindings:
+    """Run `compare` without the jobs that seem unaffected, and with all jobs if that fails."""
     # An evicted key can stop a parent or a scheduler without changing any event or count.
-    if later.counters.evictions_since(base.counters):
-        return compare(())
-    try:
-        return compare([state.name for state in base.queues if is_unchanged(state, later)])
-    except QueueChangedError:
-        return compare(())
+    if not later.counters.evictions_since(base.counters):
+        with suppress(QueueChangedError):
+            return compare(
+                review, [state.name for state in base.queues if is_unchanged(state, later)]
+            )
+    return compare(replace(review, is_check=False), ())
 
 
 def is_unchanged(state: ExportQueueState, later: Census) -> bool:
@@ -244,7 +249,7 @@ def _open_period(
         for name in filter(period.is_in_scope, unchanged):
             period.ledger.get_queue(name).is_unchanged = True
         if period.ledger.changed_queues or not skips_export:
-            period.load(review.read_lines(review.store, base, review.checkpoint))
+            period.load(_read_export(review, period, later))
 
         receipts = [] if review.is_historical else _list_receipts(review, base, later)
         open_losses = OpenLosses(period, review.losses, review.listing)
@@ -257,6 +262,17 @@ def _open_period(
         if not review.is_historical:
             period.find_restores = finder.find
         yield period, open_losses, finder
+
+
+def _read_export(
+    review: Review, period: Period, later: Census
+) -> Iterable[tuple[QueueRecord, bytes]]:
+    base = period.base
+    if not review.is_check or period.restart or later.counters.flushes_since(base.counters):
+        return review.read_lines(review.store, base, review.checkpoint)
+    export = storage.read(review.store, base)
+    needed = screening.omit_present_jobs(export, period, review.server, later.queues)
+    return storage.parse_lines(needed, review.checkpoint)
 
 
 def _list_receipts(review: Review, base: ExportRecord, later: Census) -> list[RestoreReceipt]:
