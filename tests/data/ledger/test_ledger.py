@@ -146,3 +146,27 @@ def test_restored_job_that_fails_and_is_deleted_again_is_missing(database):
     queue.report("1", "failed")
     queue.flush()
     assert queue.conclude().keys() == queue.lost.keys()
+
+
+def test_end_of_a_job_that_spans_a_restore_is_not_that_of_the_restored_job(database):
+    queue = Simulation(database)
+    queue.add()
+    queue.flush()
+    added, restored, ended = (f"{next(queue.clock)}-0" for _event in range(3))
+    jobs = [RestoredJob(b"1", timestamp.encode()) for timestamp in queue.lost]
+    receipt = Restore(time_ms=next(queue.clock), jobs=jobs, event=restored, is_of_new_loss=True)
+    enter_restore(queue.ledger, queue.queue, receipt)
+    change = JobChange("1", ended, "completed", added)
+    events.apply_change(queue.ledger, queue.queue, change, is_early=True)
+    queue.flush()
+    assert queue.conclude().keys() == queue.lost.keys()
+
+
+@pytest.mark.parametrize(("restored_ms", "is_lost"), [(0, False), (1, True)])
+def test_new_id_that_a_lost_job_has_left_in_its_list_is_no_sighting(database, restored_ms, is_lost):
+    queue = Simulation(database)
+    fields = queue.ledger.build_line_fields(queue.queue) | {"restored_ms": restored_ms}
+    job = JobLine(id="1", state="waiting", place="", fields={"timestamp": "7"}, major=5, **fields)
+    queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, job), has_hash=False)
+    queue.report("1-7", "completed")
+    assert queue.ledger.has(queue.queue, "is_lost") == is_lost

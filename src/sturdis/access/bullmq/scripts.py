@@ -79,6 +79,7 @@ ADVICE_BY_ERROR_CODE = {
     "OOM": "free memory with `{queues clean}`, then try again",
     "PAUSED": "resume the queue first",
     "READONLY": "connect to the master instead of this replica. INFO replication shows its address",
+    "RESET": "stop whatever deletes the queue, then run the command again",
     "TRYAGAIN": "try again after the queue's hash slot has moved to its new master",
     "WRONGTYPE": "run TYPE on the queue's keys to find the key that another program overwrote",
 }

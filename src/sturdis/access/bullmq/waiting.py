@@ -110,9 +110,11 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
                 selector.register(conn, selectors.EVENT_READ)
             end = time.monotonic() + seconds
             while True:
-                self.awake_at = time.monotonic()
-                events = selector.select(max(0, min(SLICE_SECONDS, end - self.awake_at)))
+                started_at = time.monotonic()
+                events = selector.select(max(0, min(SLICE_SECONDS, end - started_at)))
                 ready: list[object] = [key.fileobj for key, _mask in events]
+                if not ready:  # after a freeze, the slice can end without another look
+                    self.awake_at = started_at
                 if ready or time.monotonic() >= end:
                     break
         with suppress(BlockingIOError):

@@ -37,6 +37,7 @@ class IdHolder(NamedTuple):
     seen: int
     is_initial: bool
     state: str
+    restored: int
 
 
 _HOLDER_COLUMNS = ", ".join(IdHolder._fields)
@@ -48,7 +49,8 @@ def find_holder(ledger: Ledger, queue: QueueHistory, job_id: str) -> IdHolder | 
     row = ledger.select(queue, _HOLDER_COLUMNS, "id = ? AND holds_id", job).fetchone()
     original_id, _dash, timestamp = job.rpartition(b"-")
     if row is None and original_id and timestamp.isdigit():
-        condition = "id = ? AND timestamp = ?"
+        # The ID of a renamed job that was deleted can stay in its list, and run without data.
+        condition = "id = ? AND timestamp = ? AND (holds_id OR NOT (is_lost AND restored_ms))"
         row = ledger.select(queue, _HOLDER_COLUMNS, condition, original_id, timestamp).fetchone()
     return row and IdHolder._make(row)
 
@@ -79,6 +81,9 @@ def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_e
     """Record a change. `is_early` means that it was before the last census began."""
     step = ledger.advance()
     holder = find_holder(ledger, queue, change.id)
+    if holder and _was_taken_before_restore(queue, change, holder):
+        ledger.update(queue, "holds_id = 0", "serial = ?", holder.serial)
+        holder = None
     if holder is None:
         if not change.added:
             queue.strays.setdefault(change.id, change.state)
@@ -98,6 +103,15 @@ def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_e
         queue.passed += 1
     elif change.added or change.state not in TERMINAL_EVENTS:
         _insert(ledger, queue, change, is_early=is_early)
+
+
+def _was_taken_before_restore(queue: QueueHistory, change: JobChange, holder: IdHolder) -> bool:
+    """Return whether a new job had an ID throughout a restore, which has then renamed `holder`."""
+    if queue.is_bull or not (holder.restored and change.added):
+        return False
+    own_add = event_sort_key(queue.census_event if holder.is_initial else "")
+    added, restored, last = map(event_sort_key, (change.added, holder.event, change.event))
+    return own_add < added <= restored < last
 
 
 def _change_holder(
@@ -211,9 +225,13 @@ def _is_new_bull_job(
     if queue.last_wipe_step > holder.seen and change.added:
         return True
     has_hole = any(hole.step > holder.seen for hole in queue.holes)
-    is_ahead = bool(holder.is_initial and not holder.changed and change.added)
-    is_ahead = is_ahead and change.id.isdecimal() and int(change.id) > queue.census_counter
+    is_unmoved = bool(holder.is_initial and not holder.changed and change.added)
+    is_ahead = is_unmoved and change.id.isdecimal() and int(change.id) >= queue.census_ids.stop
     if not (has_hole or is_ahead):
+        return False
+    # The export can have read a job before its message arrived.
+    is_own_add = is_unmoved and change.id.isdecimal() and int(change.id) in queue.census_ids
+    if is_own_add and not queue.is_blind_after(holder.seen):
         return False
     job = lines.get_job(ledger, queue, holder.serial)
     if job and job.state == "delayed":

@@ -138,18 +138,19 @@ class _Grouping:
         self._groups: dict[DeletionKind, JobGroup] = defaultdict(JobGroup)
         self._has_cutoff = any(hole.cutoff for hole in queue.holes)
         self._finished_gone = queue.passed
+        self._proof: Wipe = ""
 
     def group(self) -> Mapping[DeletionKind, JobGroup]:
         queue = self._queue
         absences = [*self._iter_absences()]
         self._judge(absences)
-        proof = self._find_proof(absences)
+        self._proof = self._find_proof(absences)
         blind_holes = [hole for hole in queue.holes if hole.is_blind]
-        if proof and blind_holes:
-            blind_holes[-1].wipe = blind_holes[-1].wipe or proof
+        if self._proof and blind_holes:
+            blind_holes[-1].wipe = blind_holes[-1].wipe or self._proof
             self._judge(absences)
 
-        silent_kind = self._name_silent_loss(absences, proof)
+        silent_kind = self._name_silent_loss(absences)
         quiet_steps = {*self._find_harmless_obliterates()}
         presumed = sum(absence.verdict == "presumed" for absence in absences)
         are_too_many = self._are_too_many_to_have_run(presumed)
@@ -261,12 +262,12 @@ class _Grouping:
             return "eviction" if queue.has_evictions else "drain"
         return ""
 
-    def _name_silent_loss(self, absences: Sequence[_Absence], proof: Wipe) -> DeletionKind:
+    def _name_silent_loss(self, absences: Sequence[_Absence]) -> DeletionKind:
         queue, server = self._queue, self._server
         # Bull's messages do not say whether they were published before or after a deletion.
         if queue.is_bull and queue.wipes:
             return self._name_wipe(queue.wipes[0])
-        if proof or queue.was_found_deleted:
+        if self._proof or queue.was_found_deleted:
             return "eviction" if queue.has_evictions else "drain"
         silent = [absence for absence in absences if self._is_silent(absence)]
         if not silent:
@@ -320,7 +321,8 @@ class _Grouping:
         if absence.job.has_hash:
             return silent_kind if silent_kind in DATA_LOSS_KINDS else "del"
         # It survived the restart, so the application has cancelled it since.
-        if any(hole.wipe and hole.locate(absence.job) == "kept" for hole in queue.holes):
+        is_kept = any(hole.wipe and hole.locate(absence.job) == "kept" for hole in queue.holes)
+        if is_kept and not self._proof:
             return "remove"
         return UNKNOWN if self._is_suspect(absence) else silent_kind
 
@@ -446,7 +448,7 @@ class _Grouping:
         kind: DeletionKind
         if row.is_removed:
             kind = "remove"
-        elif row.presence == "unplaced":
+        elif row.presence == "unplaced" or row.serial in queue.evicted:
             kind = "eviction" if queue.has_evictions else "del"
         elif row.changed and _has_option(
             lines.get_job(self._ledger, queue, row.serial), "removeOnFail"

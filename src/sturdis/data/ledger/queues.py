@@ -64,8 +64,9 @@ class QueueHistory:
     """If some jobs were not loaded because the server has them, how many are unfinished."""
 
     census_event: str = ""
-    census_counter: int = 0
-    """The last event and the ID counter when the census had read the queue."""
+    """The last event when the census had read the queue."""
+    census_ids: range = range(1, 1)
+    """The IDs that were generated while the census was reading the queue."""
     created_ms: float = math.inf
     """The time of the queue's first job: 0 if unknown, or infinity if after the census."""
     cursor: str = ""

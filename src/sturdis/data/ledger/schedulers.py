@@ -5,11 +5,11 @@ A scheduler and its next job are read at different times, so either can be ahead
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_format import SchedulerLine
+from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
 from sturdis.data.ledger import lines
 from sturdis.data.ledger.queues import QueueHistory
-from sturdis.data.ledger.table import SUPERSEDED, Ledger
-from sturdis.model.bullmq.identity import get_scheduler_prefix
+from sturdis.data.ledger.table import SUPERSEDED, Ledger, decode_job
+from sturdis.model.bullmq.identity import get_scheduler_prefix, parse_options
 from sturdis.model.bullmq.queues import FINISHED_STATES
 from sturdis.model.bullmq.text import to_bytes
 
@@ -35,13 +35,19 @@ def _requeue_spent_job(
     ledger: Ledger, queue: QueueHistory, scheduler: SchedulerLine, job: bytes
 ) -> None:
     """Run a job again if its scheduler was deleted before it was read with the next due time."""
-    condition = f"""
-        id = ? AND state IN {("completed", SUPERSEDED)} AND {_IS_GONE} AND seen < ? AND serial < (
-            SELECT max(serial) FROM jobs AS next
-            WHERE next.queue = jobs.queue AND next.scheduler = jobs.scheduler
-        )
-    """  # noqa: S608
-    ledger.update(queue, MAKE_DUE, condition, b"%d" % scheduler.due_ms, job, queue.last_wipe_step)
+    is_spent = f"id = ? AND state IN {('completed', SUPERSEDED)} AND {_IS_GONE} AND seen < ?"
+    rows = ledger.select(queue, "serial, scheduler, line", is_spent, job, queue.last_wipe_step)
+    for serial, prefix, content in rows.fetchall():
+        has_successor = ledger.has(queue, "scheduler = ? AND serial > ?", prefix, serial)
+        if has_successor or _repeats_forever(decode_job(content)):
+            changes = f"was_unsure = state = 'completed', {MAKE_DUE}"
+            ledger.update(queue, changes, "serial = ?", b"%d" % scheduler.due_ms, serial)
+
+
+def _repeats_forever(job: JobLine | None) -> bool:
+    """Return whether starting a scheduler's job always adds the next one."""
+    repeat = job and parse_options(job.fields.get("opts")).get("repeat")
+    return isinstance(repeat, dict) and not (repeat.get("limit") or repeat.get("endDate"))
 
 
 def _rewind(ledger: Ledger, queue: QueueHistory, scheduler: SchedulerLine, prefix: bytes) -> None:

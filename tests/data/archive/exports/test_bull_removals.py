@@ -54,3 +54,19 @@ def test_restores_only_the_new_schedule(tmp_path):
         env.restart(env.save())
         assert env.server.call("ZRANGE", "bull:mails:repeat", 0, -1) == (b"tick::::0 2 29 2 *",)
         assert env.server.call("ZCARD", "bull:mails:delayed") == 1
+
+
+def test_repeatable_job_continues_if_its_next_job_was_deleted_before_it_was_read(tmp_path):
+    """The journal stands in for a read that came just too late for the next job."""
+    with ExitStack() as stack:
+        env = JournalEnv(tmp_path, stack)
+        env.app(ADD(1) + build_add_script("mails", 1, "{ delay: 36e5 }"), "bull")
+        (_other, job) = env.server.call("ZRANGE", "bull:mails:delayed", 0, -1)
+        with env.backed_up():
+            env.server.call("PUBLISH", "bull:mails:completed", b'{"jobId":"%b","val":"1"}' % job)
+            env.journaled.await_change(job.decode(), "completed")
+            env.server.call("FLUSHALL")
+            wait_until(env.journaled.losses, "the flush is noticed")
+        env.restore_losses()
+        env.restart(env.save())
+        assert env.server.call("ZSCORE", "bull:mails:delayed", job)

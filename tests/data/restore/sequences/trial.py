@@ -56,7 +56,7 @@ class Trial:
         self.random = random.Random(seed)  # noqa: S311  no secret
         self.facts = verdict.Facts()
         self._outage = "stop"
-        self._stored_until = self._frozen_ms = 0
+        self._stored_until = self._settled_ms = self._frozen_ms = 0
         self._snapshot_times = ()
         self._starving = None
         self._restoring = None
@@ -101,6 +101,8 @@ class Trial:
         began = clock.now_ms()
         cause()
         self.facts.losses.append((began, clock.now_ms()))
+        if cause in (self.flush, self.restart, self.rollback):
+            self.facts.erased.append((self._settled_ms, clock.now_ms()))
         # A backup process that is running is at most two seconds behind.
         if self._outage in (None, "starve"):
             self.facts.unstored.append((self._stored_until, clock.now_ms()))
@@ -227,7 +229,7 @@ class Trial:
 
         clock.sleep(1)  # asking sooner would only cost CPU time
         wait_until(is_current, "the backup", seconds=STEP_SECONDS, every=5 * POLL_SECONDS)
-        self._stored_until = statuses[-1].values["stored_until_ms"]
+        self._settled_ms = self._stored_until = statuses[-1].values["stored_until_ms"]
         return statuses[-1]
 
     # Restores

@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from itertools import pairwise
+from operator import itemgetter
 
 FAULTS = ("silent repeats", "silent losses", "unlisted losses", "broken schedulers", "aborted")
 SCHEDULERS = {"yearly": "emails", "heartbeat": "invoices"}
@@ -19,6 +20,8 @@ class Facts:
     """When each loss began and ended."""
     unstored: list[tuple[int, int]] = field(default_factory=list)
     """The periods between a loss and the last change that a healthy backup had confirmed."""
+    erased: list[tuple[int, int]] = field(default_factory=list)
+    """The periods before a flush or a restart in which the backup had not compared the jobs."""
     rollbacks: list[tuple[int, int, int]] = field(default_factory=list)
     """When each snapshot was begun and finished, and when a server loaded it."""
     warnings: list[tuple[str, int]] = field(default_factory=list)
@@ -42,7 +45,7 @@ def judge(events, facts):
             runs[event["uid"]].append(event)
 
     for uid, job_runs in runs.items():
-        for run, repeat in pairwise(job_runs):
+        for run, repeat in pairwise(sorted(job_runs, key=itemgetter("fetched"))):
             if _was_warned_of(run, repeat, facts):
                 verdict["warned repeats"].append(uid)
             elif not _is_excused(added.get(uid), run, repeat, facts):
@@ -53,6 +56,8 @@ def judge(events, facts):
         queue = added[uid]["queue"]
         if (queue, added[uid]["id"]) in listed:
             verdict["listed losses"].append(uid)
+        elif _ran_empty_without_trace(added[uid], events, facts):
+            verdict["untraceable empty runs"].append(uid)
         else:
             verdict["unlisted losses" if queue in facts.reported else "silent losses"].append(uid)
 
@@ -62,6 +67,16 @@ def judge(events, facts):
         if len(jobs) > 1 or not (jobs or is_listed or queue in facts.reported):
             verdict["broken schedulers"].append(name)
     return verdict
+
+
+def _ran_empty_without_trace(added, events, facts):
+    """Return whether a worker ran a deleted job's ID, and a second loss erased all signs of it."""
+    return any(
+        (event["queue"], event["id"]) == (added["queue"], added["id"])
+        and any(since <= event["time"] <= until for since, until in facts.erased)
+        for event in events
+        if event["event"] == "empty"
+    )
 
 
 def _was_warned_of(run, repeat, facts):

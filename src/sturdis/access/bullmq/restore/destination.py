@@ -188,6 +188,8 @@ class DestinationQueue(Struct, frozen=True):
     """Whether to restore jobs whose deduplication IDs are already in use."""
     is_plan: bool = False
     """Whether the scheduler and key methods and `repair_references` run in dry-run mode."""
+    last_id: int = 0
+    """The value to which the ID counter has been raised. No job is written once it is lower."""
 
     @property
     def batch_bytes(self) -> int:
@@ -308,7 +310,7 @@ class DestinationQueue(Struct, frozen=True):
             return self.conn.call_all(commands)
 
     def _build_header(self, action: str, required_mark: bytes = b"") -> Command:
-        return action, clock.now_ms(), int(self.again), required_mark
+        return action, clock.now_ms(), int(self.again), self.last_id, required_mark
 
     def _build_arguments(
         self, action: str, entries: Sequence[RestoreEntry]

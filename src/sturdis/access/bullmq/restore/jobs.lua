@@ -1,6 +1,7 @@
 -- Restores a batch of jobs. If a command fails, the jobs that are not in a state yet are rolled back.
--- ARGV: the action; the time in ms; whether to ignore the history; and in a pipeline, the mark of a job
--- that must already be restored (otherwise the script returns nil). Then, for each job:
+-- ARGV: the action; the time in ms; whether to ignore the history; the lowest value that the ID counter
+-- may have; and in a pipeline, the mark of a job that must already be restored (otherwise the script
+-- returns nil). Then, for each job:
 --   * its ID, timestamp, name, mark (if it would run again), file, deduplication ID and its expiry;
 --   * unless the action is `check`: its `stamp` if it is orphaned or stuck, its state key, its position
 --     (a score, the ID of the job ahead, or an active job's lock token), its priority, and its number of keys;
@@ -11,7 +12,10 @@
 -- `note` only records the jobs that need no restore. Otherwise each job goes after the job ahead.
 -- Returns the key of the wait list, then a verdict for each job; see destination.py.
 local now, again = tonumber(take()), take() == "1"
-local required_mark = take()
+local last_id, required_mark = tonumber(take()), take()
+if last_id > 0 and (tonumber(redis.pcall("GET", base .. "id") or 0) or last_id) < last_id then
+  return redis.error_reply("RESET the queue was deleted again, so new jobs would overwrite the restored ones")
+end
 if required_mark ~= "" and progress_of(required_mark) ~= "restored" then return false end
 local list, is_open = waiting_list()
 local length = call("LLEN", list)

@@ -6,6 +6,7 @@ from itertools import groupby, islice
 from pathlib import Path
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from sturdis.access.bullmq import flows, version_detection
 from sturdis.access.bullmq.export_format import (
@@ -129,6 +130,7 @@ def restore(
             paused.append(destination.queue)
         if destination.write_settings(*counters, settings):
             not_paused.append(destination.queue)
+    targets = {queue: replace(to, last_id=saved.last_ids[queue]) for queue, to in targets.items()}
     written = Counter[str]()
     lines: OffsetLines = iter_queue_lines(path)
     if options.after_restart and all(state in FINISHED_STATES for _queue, state in saved.jobs):

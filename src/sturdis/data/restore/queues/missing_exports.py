@@ -33,6 +33,7 @@ from sturdis.data.restore.queues.outcomes import (
     SearchResult,
 )
 from sturdis.errors import UsageError
+from sturdis.model.bullmq.queues import FINISHED_STATES
 
 
 def search(
@@ -138,9 +139,14 @@ def _build_report(
         for line, _content in storage.read_lines(part.store or store, part.record):
             queue = restore_file.get_line_queue(line)
             is_missing = missing_keys is None or _get_line_key(line) in missing_keys
-            if isinstance(line, JobLine) and missing_keys is None:
-                is_missing = numbers[queue] not in settled_by_queue.get(queue, ())
+            # A restore leaves an orphan alone while it is locked, but its loss stays open.
+            is_locked = False
+            if isinstance(line, JobLine):
+                is_open = numbers[queue] not in settled_by_queue.get(queue, ())
                 numbers[queue] += 1
+                is_orphan = line.was_orphaned and line.state not in FINISHED_STATES
+                is_locked = is_open and is_orphan and not is_missing
+                is_missing = is_open if missing_keys is None else is_missing or is_locked
             if queue not in is_major or not is_missing:
                 continue
             if isinstance(line, SchedulerLine) and (missing_keys or is_major[queue]):
@@ -149,7 +155,11 @@ def _build_report(
                 if line.state == "completed" and not is_major[queue]:
                     continue
                 is_unsure = line.doubt in ("may_have_run", "vanished") and line.state != "failed"
-                ran = "unknown" if is_unsure else RUN_STATUS_BY_STATE.get(line.state, "no")
+                ran = (
+                    "unknown"
+                    if is_unsure or is_locked
+                    else RUN_STATUS_BY_STATE.get(line.state, "no")
+                )
                 gap = LossInterval(
                     time_ms,
                     time_ms,

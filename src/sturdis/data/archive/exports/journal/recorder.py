@@ -360,6 +360,8 @@ class JournalRecorder:
                 self._follower.schedule_gap_check()
             is_poll_due = is_syncing or time.monotonic() - polled_at >= self.pace.look_seconds
             if is_poll_due and not is_last:
+                # Only its message tells an obliterate from the removal of a repeatable job.
+                had_events |= self._follower.has_messages() and self._read(masters)
                 is_read_due |= self._poll(masters, had_events=had_events)
                 self._confirmed_at = self._current_at
                 polled_at = time.monotonic()
@@ -406,7 +408,7 @@ class JournalRecorder:
             if isinstance(error.__cause__, ClosedByServerError):
                 self._confirmed_at = max(self._confirmed_at, self._waiter.awake_at)
             raise
-        self._current_at = self._waiter.awake_at
+        self._current_at = max(self._current_at, self._waiter.awake_at)
         return has_events
 
     def _pause(self, seconds: float) -> None:
@@ -481,7 +483,7 @@ class JournalRecorder:
             is_unread = batch.gap == "trimmed" or (
                 batch.gap == "unsubscribed" and not self._is_new_process
             )
-            block.is_blind = bool(batch.gap) and (is_blind or is_unread)
+            block.is_blind = (bool(batch.gap) or block.is_bull) and (is_blind or is_unread)
             block.was_busy = batch.gap == "reset" and batch.queue in self._busy
             readings[batch.queue] = QueueEventBatch(block, batch.events)
         postponed = self._postpone_deletions(masters, readings)

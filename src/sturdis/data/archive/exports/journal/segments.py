@@ -76,7 +76,9 @@ class JournalBlock(Struct, omit_defaults=True, gc=False):
     gap: str = ""
     """The reason for a gap before this block (see `follow.EventBatch`), or empty if none."""
     is_blind: bool = False
-    """Whether the gap exceeds the read interval, so jobs may have run without being recorded."""
+    """Whether the gap exceeds the read interval, so jobs may have run without being recorded.
+
+    Without a gap, it means that Bull's messages were read late, so their times are unknown."""
     was_busy: bool = False
     """Whether the queue was deleted right after a read that returned job changes."""
     cleaned: int = 0

@@ -58,6 +58,10 @@ def mark_exported_jobs(period: Period, export: Iterable[QueueRecord]) -> None:
             )
             if line.state == ORPHANED and not is_known and _is_new_orphan(period, queue, line):
                 ledger.add_job(queue, rules.as_unstarted(line), "unplaced")
+            if line.state == ORPHANED and queue.wipes and "processedOn" not in line.fields:
+                # A snapshot has brought it back, and its scheduler waits for it again.
+                has_run = "id = ? AND scheduler NOT NULL AND presence = 'unplaced' AND state = ?"
+                ledger.update(queue, "state = 'waiting'", has_run, job, "completed")
             if stuck.has_unknown_children(line):
                 ledger.update(queue, "presence = 'unplaced'", "id = ? AND is_lost", job)
 
@@ -132,7 +136,8 @@ class LiveCensus:
         step = ledger.step
         state = live.read_states(self._conn, [self._live_queue]).get(self._live_queue)
         # Finished jobs matter only if something other than retention may have deleted them.
-        needs_finished = queue.cleaned or queue.holes or not (queue.cursor or queue.is_bull)
+        has_deletion = queue.cleaned or queue.holes or queue.has_evictions
+        needs_finished = has_deletion or not (queue.cursor or queue.is_bull)
         condition = (
             f"presence = '' AND (is_lost OR {'is_early' if needs_finished else IS_EXPECTED})"
         )
@@ -150,8 +155,7 @@ class LiveCensus:
         listed = count_unfinished(state.counts) if state else 0
         if queue.omitted is not None:
             unmoved = queue.unmoved + ledger.count(queue, f"{_IS_FOUND} AND changed <= ?", step)
-            has_deletion = queue.holes or queue.cleaned or ledger.has_missing_jobs(queue)
-            if has_deletion or queue.restores or unmoved > listed:
+            if has_deletion or queue.restores or unmoved > listed or ledger.has_missing_jobs(queue):
                 raise QueueChangedError
             return state
         # A drain can drop a scheduler's job from the list, and leave a deleted job's ID there.

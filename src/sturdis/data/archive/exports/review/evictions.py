@@ -5,7 +5,7 @@ remains. If the ID counter is evicted, new jobs overwrite old ones. Each read ca
 `RefusedError`.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from sturdis.access.bullmq import export_format, reader, rules
 from sturdis.access.bullmq.restore import stuck
@@ -25,7 +25,7 @@ from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import STARTED_STATES, event_sort_key
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
-from sturdis.model.replies import Reply, as_int
+from sturdis.model.replies import Reply, as_byte_strings, as_int
 
 _HAS_CONTENT = "line IS NOT NULL AND NOT is_removed"
 
@@ -40,12 +40,20 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
         # from the list, and leaves the ID of a deleted job in its place.
         has_drained_ids = ledger.has(queue, "scheduler NOT NULL AND presence = 'unplaced'")
         has_orphans = ledger.has(queue, "is_lost AND presence != ''")
-        if not (evictions or has_drained_ids or has_orphans):
+        # A restart resets the count of evictions.
+        may_have_stubs = evictions or has_drained_ids or period.restart
+        if not (may_have_stubs or has_orphans):
             continue
         with server.select(queue.name) as (conn, live_queue):
             _exclude_completed_orphans(ledger, queue, conn, live_queue)
-            if evictions or has_drained_ids:
-                traceless[queue.name] = _mark_stubs(period, queue, conn, live_queue)
+            if may_have_stubs:
+                stubs, traceless[queue.name] = _find_stubs(period, queue, conn, live_queue)
+                for serial in stubs:
+                    ledger.update(queue, "state = 'waiting', presence = ''", "serial = ?", serial)
+                if has_drained_ids and not (evictions or stubs):
+                    _doubt_drained_job(ledger, queue, traceless[queue.name], conn, live_queue)
+            if evictions:
+                _mark_evicted_failures(ledger, queue, conn, live_queue)
             if evictions and queue.is_blind_after(0) and not queue.wipes:
                 _mark_dangling_ids(ledger, queue, conn, live_queue)
             unexplained -= _count_missing_keys(ledger, queue)
@@ -57,10 +65,7 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
     may_evict_jobs = unexplained > 0 and live.may_any_master_evict_jobs(server.masters)
     for queue in ledger.changed_queues:
         for serial in traceless[queue.name] if may_evict_jobs else ():
-            changes = "state = 'waiting', unseen_until_ms = ?"
-            ledger.update(
-                queue, changes, "serial = ? AND state != 'active'", clock.now_ms(), serial
-            )
+            _doubt_run(ledger, queue, serial)
         # If both of its keys are evicted, a scheduler looks as if the application had removed it.
         if unexplained < evictions:
             queue.unscheduled.clear()
@@ -80,16 +85,48 @@ def _read_hashes(
     return [values for (values,) in execute_batches(conn, reads)]
 
 
-def _mark_stubs(
-    period: Period, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
-) -> list[int]:
-    """Mark jobs as waiting if a worker ran them without their data.
+def _doubt_run(ledger: Ledger, queue: QueueHistory, serial: int) -> None:
+    """Record that a job may have finished without its data."""
+    changes = "state = 'waiting', unseen_until_ms = ?"
+    ledger.update(queue, changes, "serial = ? AND state != 'active'", clock.now_ms(), serial)
 
-    Starting a deleted job recreates its hash without a timestamp. Return the serial numbers of the
-    jobs that finished after an eviction and left no hash.
+
+def _doubt_drained_job(
+    ledger: Ledger,
+    queue: QueueHistory,
+    traceless: Collection[int],
+    conn: RedisConnection,
+    live_queue: Queue,
+) -> None:
+    """Find the job whose ID a drain has left in the list, if retention has removed its stub.
+
+    Of the jobs that were ahead of the scheduler's job, it is the last to have run.
+    """
+    is_dropped = f"scheduler NOT NULL AND presence = 'unplaced' AND {IS_EXPECTED}"
+    events = [event for (event,) in ledger.select(queue, "event", is_dropped)]
+    reads = [("LINDEX", live_queue.key(part), -1) for part in ("wait", "paused")]
+    next_jobs = as_byte_strings(tuple(execute_pipeline(conn, reads)))
+    if not events or (None,) in _read_hashes(conn, live_queue, next_jobs, "timestamp"):
+        return  # the drain was in an earlier period, or the ID has yet to run
+    is_ahead = f"serial IN ({', '.join(map(str, traceless))}) AND scheduler IS NULL"
+    is_ahead += " AND (is_initial OR CAST(timestamp AS INTEGER) <= ?) ORDER BY changed DESC LIMIT 1"
+    dropped_ms = max(map(lines.get_event_ms, events))
+    for (serial,) in ledger.select(queue, "serial", is_ahead, dropped_ms).fetchall():
+        _doubt_run(ledger, queue, serial)
+
+
+def _find_stubs(
+    period: Period, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> tuple[list[int], list[int]]:
+    """Return the jobs that a worker ran without their data, and those that have left no hash.
+
+    Starting a deleted job recreates its hash without a timestamp. Jobs that finished before the
+    first eviction are left out.
     """
     ledger, feed = period.ledger, period.feeds[queue.name]
     has_run = f"state IN {STARTED_STATES} AND changed > restored AND place IS NULL"
+    # After a rollback, the ID of a job that has really run can be started once more.
+    has_run += " AND serial NOT IN (SELECT serial FROM before_holes WHERE state = 'completed')"
     is_gone = f"(presence = '' OR serial IN ({', '.join(map(str, feed.unchecked))}))"
     # A restore may have renamed a job that does not hold its ID.
     live_id = (
@@ -98,7 +135,7 @@ def _mark_stubs(
     columns = f"serial, {live_id}, event, timestamp, is_displaced"
     rows = ledger.select(queue, columns, f"{has_run} AND {is_gone} AND {_HAS_CONTENT}").fetchall()
     hashes = _read_hashes(conn, live_queue, (row[1] for row in rows), "timestamp", "processedOn")
-    traceless = []
+    stubs, traceless = [], []
     for (serial, job, event, timestamp, is_displaced), stored in zip(rows, hashes, strict=True):
         is_other = is_displaced or (
             isinstance(stored, tuple) and stored[0] not in (None, timestamp)
@@ -111,8 +148,8 @@ def _mark_stubs(
         elif serial in queue.reuse.listed_twice and _count_runs(conn, live_queue, job) <= 1:
             traceless.append(serial)  # only the second run left this stub
         else:
-            ledger.update(queue, "state = 'waiting', presence = ''", "serial = ?", serial)
-    return traceless
+            stubs.append(serial)
+    return stubs, traceless
 
 
 def _mark_dangling_ids(
@@ -127,6 +164,17 @@ def _mark_dangling_ids(
         for job in (job for job, values in zip(listed, hashes, strict=True) if values == (None,)):
             ledger.update(queue, "seen = ?", "serial = ?", ledger.advance(), serials[job])
             queue.evicted.add(serials[job])
+
+
+def _mark_evicted_failures(
+    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> None:
+    """Find the missing failed jobs that are still listed. Retention would have unlisted them."""
+    is_missing = f"state = 'failed' AND presence = '' AND holds_id AND {_HAS_CONTENT}"
+    rows = ledger.select(queue, "serial, id", is_missing).fetchall()
+    reads = [("ZSCORE", live_queue.key("failed"), job) for _serial, job in rows]
+    scores = execute_pipeline(conn, reads)
+    queue.evicted.update(row[0] for row, score in zip(rows, scores, strict=True) if score)
 
 
 def _count_runs(conn: RedisConnection, queue: Queue, job: bytes) -> int:
@@ -155,7 +203,8 @@ def _count_missing_keys(ledger: Ledger, queue: QueueHistory) -> int:
     key = "CASE WHEN state IN ('paused', 'prioritized') THEN 'waiting' ELSE state END"
     is_orphan = f"{IS_EXPECTED} AND presence = 'unplaced'"
     (lists,) = ledger.select(queue, f"count(DISTINCT {key})", is_orphan).fetchone()
-    return int(lists) + ledger.count(queue, f"{IS_EXPECTED} AND presence = ''")
+    is_missing = f"{IS_EXPECTED} AND presence = '' AND seen > ?"  # and not taken by a wipe
+    return int(lists) + ledger.count(queue, is_missing, queue.last_wipe_step)
 
 
 def _mark_childless_parents(

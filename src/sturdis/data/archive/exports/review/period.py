@@ -108,7 +108,7 @@ class Period:
             queue = self.ledger.get_queue(state.name)
             queue.cursor = state.before.last_event
             queue.census_event = state.progress.last_event
-            queue.census_counter = state.progress.last_id
+            queue.census_ids = range(state.before.last_id + 1, state.progress.last_id + 1)
             queue.created_ms = state.progress.created_ms
             self.feeds[state.name] = QueueFeed(
                 state, is_journaled=True, newest_id=state.before.last_id
@@ -219,9 +219,19 @@ class Period:
                 queue, block.gap, block.time_ms, is_blind=block.is_blind, next_event=next_event
             )
             queue.paces[step] = pace
+        elif block.is_blind and self._may_follow_deletion(queue, block):
+            self.add_gap(queue, "late", block.time_ms, is_blind=False)
         elif block.first and not queue.cursor:  # a new stream, which lacks the events of a restore
             for restore in self._take_restores(queue, _precede(block.first)):
                 self._enter_before_reset(queue, restore, block.time_ms)
+
+    def _may_follow_deletion(self, queue: QueueHistory, block: JournalBlock) -> bool:
+        """Return whether Bull's messages show a pause, as in an obliterate, or a reused ID."""
+        added = (change.id for change in block.changes if change.added)
+        holders = (events.find_holder(self.ledger, queue, job) for job in added)
+        return block.is_paused is not None or any(
+            holder and holder.state == "waiting" for holder in holders
+        )
 
     def add_gap(
         self,

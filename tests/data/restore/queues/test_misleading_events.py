@@ -1,0 +1,110 @@
+"""In export mode, a job is not lost silently when the events show the end of something else."""
+
+import json
+import signal
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.access.bullmq import restore_file
+from sturdis.access.bullmq.restore import run
+from sturdis.access.bullmq.restore.targets import JobRestoreOptions, resolve_destinations
+from sturdis.access.connect.server import at_address
+from sturdis.access.local import clock
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports.journal.recorder import MAX_READ_GAP_SECONDS
+from sturdis.errors import TargetError
+from tests.data.restore.live.deployment import Deployment
+from tests.support.backup_sites import ExportsEnv, build_add_script, build_finish_script
+from tests.support.evictions import evict_keys
+from tests.support.journals import node_application
+from tests.support.running import sturdis
+from tests.support.servers import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+OBLITERATE = "await queue('mails').obliterate({ force: true });"
+
+
+@pytest.fixture
+def env(tmp_path):
+    with ExitStack() as stack:
+        yield ExportsEnv(tmp_path, stack)
+
+
+def list_missing(url, location):
+    groups = json.loads(sturdis("archive", "missing", url, location, "--json").stdout)
+    return {job: group["ran"] for group in groups for job in group["ids"]}
+
+
+@pytest.mark.parametrize("has_stub", [True, False])
+def test_job_whose_id_a_drain_leaves_in_the_list_is_missing(env, has_stub):
+    env.app(build_add_script("mails", 3))
+    env.app("await queue('mails').upsertJobScheduler('tick', { pattern: '0 0 1 7 *' });")
+    env.app("await queue('mails').promoteJobs();")
+    with env.backed_up():
+        env.app(build_finish_script("mails", 1) + "await queue('mails').drain();")
+        assert env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
+        env.app(build_finish_script("mails", 1))
+        if not has_stub:
+            env.app("await queue('mails').add('job', {}, { removeOnComplete: 0 });")
+            env.server.call("DEL", "bull:mails:2", "bull:mails:completed")
+
+    missing = list_missing(env.url, env.address)
+    assert (missing["2"], missing["3"]) == ("no" if has_stub else "unknown", "no")
+    assert "1" not in missing
+
+
+def test_evicted_job_that_ran_without_data_is_missing_after_an_obliterate(env):
+    env.app(build_add_script("mails", 20))
+    env.export()
+    evict_keys(env.server, "bull:mails:1")
+    env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    env.app(build_finish_script("mails", 1) + OBLITERATE)
+    env.export()
+    assert list_missing(env.url, env.address).keys() == {*map(str, range(1, 21))}
+
+
+def test_evicted_failed_job_is_restored(env):
+    env.app(
+        build_add_script("mails", 2)
+        + "const w = new library.Worker('mails', null, { connection });"
+        "await (await w.getNextJob('token')).moveToFailed(new Error('no route'), 'token', false);"
+    )
+    with env.backed_up():
+        evict_keys(env.server, "bull:mails:1", "bull:mails:2")
+    env.restore_losses()
+    env.restart(env.save())
+    assert env.server.call("HGET", "bull:mails:1", "failedReason") == b"no route"
+
+
+def test_restore_stops_if_the_queue_is_deleted_again(env, tmp_path):
+    env.app(build_add_script("mails", 4))
+    path = tmp_path / "jobs.jsonl"
+    assert sturdis("queues", "export", env.url, "--output", path).returncode == 0
+    env.server.call("FLUSHALL")
+    saved, options = restore_file.read_summary(path), JobRestoreOptions()
+
+    with at_address(env.url).link() as conn, Masters(conn) as masters:
+        targets = resolve_destinations(masters, saved, options)
+        with pytest.raises(TargetError) as stop:
+            run.restore(path, saved, targets, options, lambda _: conn.call("FLUSHALL"), batch=2)
+    assert "deleted again" in stop.value.why
+    assert env.server.call("DBSIZE") == 0
+
+
+@pytest.mark.tier("older-bullmq")
+def test_late_bull_messages_do_not_end_the_older_jobs_with_their_ids(tmp_path):
+    with ExitStack() as stack:
+        site = Deployment(stack, tmp_path, ["--exports"], settings=(), has_proxy=False, delay_ms=0)
+        app = stack.enter_context(node_application(site.server.port, "bull"))
+        app(build_add_script("mails", 12))
+        site.start_backup()
+        wait_until(lambda: site.backup_events("archive-proven"), "the first export is tested")
+
+        site.backup.send_signal(signal.SIGSTOP)
+        stack.callback(site.backup.send_signal, signal.SIGCONT)
+        app(OBLITERATE + build_add_script("mails", 12) + build_finish_script("mails", 12))
+        clock.sleep(MAX_READ_GAP_SECONDS + 0.5)
+        site.backup.send_signal(signal.SIGCONT)
+        assert list_missing(site.url, site.store).keys() == {*map(str, range(1, 13))}
