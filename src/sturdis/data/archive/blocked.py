@@ -32,6 +32,12 @@ MAX_RECORDED = 100
 
 MAX_IDS_SHOWN = 5
 
+_CHECKED_KINDS = (*flows.BLOCKING_KINDS, ProblemKind.SCHEDULER_DEAD, ProblemKind.SCHEDULER_STOPPED)
+
+_STOPPED_REASON = (
+    "had no next job. Unless a `limit` was reached, have your application add the schedulers again"
+)
+
 
 class StuckCheckResult(Struct, frozen=True):
     """The result of checking restored queues for stuck jobs."""
@@ -56,22 +62,26 @@ def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
         return StuckCheckResult()
     queue_keys = {(queue.base, _resolve_db(conn, queue)) for queue in names}
     stuck: dict[StuckItem, None] = {}
+    gaps = []
     budget = CheckBudget(seconds=CHECK_TIMEOUT_SECONDS, samples_references=False)
     with open_check_session(conn, budget, names) as result:
         for problem in result.report.problems:
             queue = problem.queue
             db = _resolve_db(conn, queue)
-            is_stuck = problem.kind in (*flows.BLOCKING_KINDS, ProblemKind.SCHEDULER_DEAD)
-            if not is_stuck or (queue.base, db) not in queue_keys:
+            if problem.kind not in _CHECKED_KINDS or (queue.base, db) not in queue_keys:
                 continue
-            normalized_queue = Queue(queue.prefix, queue.name, db or None)
-            for finding in islice(result.findings(problem), MAX_RECORDED):
-                name = to_text(finding.name)
-                is_parent = problem.kind in flows.BLOCKING_KINDS
-                stuck[StuckItem("parent" if is_parent else "scheduler", normalized_queue, name)] = (
-                    None
-                )
-        return StuckCheckResult([*stuck], result.report.gaps)
+            findings = islice(result.findings(problem), MAX_RECORDED)
+            name = Queue(queue.prefix, queue.name, db or None)
+            is_parent = problem.kind in flows.BLOCKING_KINDS
+            items = [
+                StuckItem("parent" if is_parent else "scheduler", name, to_text(finding.name))
+                for finding in findings
+            ]
+            if problem.kind is ProblemKind.SCHEDULER_STOPPED:
+                gaps.append(f"{_format_job_list(items, 'scheduler')} {_STOPPED_REASON}")
+            else:
+                stuck |= dict.fromkeys(items)
+        return StuckCheckResult([*stuck], [*result.report.gaps, *gaps])
 
 
 def record(store: Store, conn: RedisConnection, checked: StuckCheckResult) -> None:

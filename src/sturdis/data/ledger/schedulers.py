@@ -19,6 +19,13 @@ MAKE_DUE = "state = 'delayed', place = NULL, detail = ?, changed = max(changed, 
 _IS_GONE = "line IS NOT NULL AND presence = '' AND NOT (is_removed OR is_displaced OR is_lost)"
 
 
+def reopen_job(ledger: Ledger, queue: QueueHistory, job: bytes) -> None:
+    """Record that a job is unfinished. Its scheduler needs it, if it is from a snapshot."""
+    if get_scheduler_prefix(job):
+        has_run = "id = ? AND scheduler NOT NULL AND state = 'completed' AND seen < ?"
+        ledger.update(queue, "state = 'waiting'", has_run, job, queue.last_wipe_step)
+
+
 def match_schedulers_with_jobs(ledger: Ledger, queue: QueueHistory) -> None:
     """Make each scheduler of a deleted queue point to a job that the ledger has as unfinished."""
     for scheduler in lines.list_schedulers(ledger, queue) if queue.wipes else ():
@@ -35,9 +42,13 @@ def _requeue_spent_job(
     ledger: Ledger, queue: QueueHistory, scheduler: SchedulerLine, job: bytes
 ) -> None:
     """Run a job again if its scheduler was deleted before it was read with the next due time."""
-    is_spent = f"id = ? AND state IN {('completed', SUPERSEDED)} AND {_IS_GONE} AND seen < ?"
-    rows = ledger.select(queue, "serial, scheduler, line", is_spent, job, queue.last_wipe_step)
-    for serial, prefix, content in rows.fetchall():
+    is_spent = f"id = ? AND state IN {('completed', SUPERSEDED)} AND {_IS_GONE}"
+    rows = ledger.select(queue, "serial, scheduler, line, seen", is_spent, job)
+    for serial, prefix, content, seen in rows.fetchall():
+        # Bull's messages do not say whether they were published before or after a deletion.
+        may_be_earlier = queue.is_bull and prefix not in queue.running_schedulers
+        if seen > queue.last_wipe_step and not may_be_earlier:
+            continue
         has_successor = ledger.has(queue, "scheduler = ? AND serial > ?", prefix, serial)
         if has_successor or _repeats_forever(decode_job(content)):
             changes = f"was_unsure = state = 'completed', {MAKE_DUE}"

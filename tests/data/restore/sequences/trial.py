@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import shutil
 import signal
 import threading
@@ -289,6 +290,9 @@ class Trial:
         facts.counts["alerts left"] += has_alert(status)
         losses = status.values["open_losses"]
         facts.reported = {queue["queue"] for loss in losses for queue in loss["queues"]}
+        facts.stuck = {item["queue"] for item in status.values["stuck"]}
+        transcript = (deployment.directory / "transcript.log").read_text()
+        facts.stuck.update(re.findall(r"\((\w+) [^)]*\) had no next job", transcript))
         facts.remaining = self._survey()
         listing = deployment.sturdis("archive", "missing", deployment.url, deployment.store)
         facts.listed = {(group["queue"], job) for group in listing.values for job in group["ids"]}

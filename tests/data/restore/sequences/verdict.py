@@ -32,6 +32,8 @@ class Facts:
     """The queue and ID of each job or scheduler that `archive missing` lists at the end."""
     reported: set[str] = field(default_factory=set)
     """The queues of the losses that `archive status` reports at the end, even without an alert."""
+    stuck: set[str] = field(default_factory=set)
+    """The queues in which a restore has reported a scheduler or a parent that cannot run."""
     counts: Counter[str] = field(default_factory=Counter)
 
 
@@ -64,7 +66,7 @@ def judge(events, facts):
     for name, queue in SCHEDULERS.items():
         jobs = [job for job in facts.remaining if job.scheduler == name and job.is_runnable]
         is_listed = any(job.startswith("repeat:") for other, job in facts.listed if other == queue)
-        if len(jobs) > 1 or not (jobs or is_listed or queue in facts.reported):
+        if len(jobs) > 1 or not (jobs or is_listed or queue in facts.reported | facts.stuck):
             verdict["broken schedulers"].append(name)
     return verdict
 

@@ -64,16 +64,25 @@ class LaterEvents:
 
     def _find_bull_successors(self, store: Store, counter: int) -> None:
         is_custom: dict[str, bool] = {}
+        # Without an add, a worker has only run the ID that the lost job has left in its list.
+        added: set[str] = set()
         journal = segments.read(store, segments.list_since(store, min(self._bull_jobs.values())))
         for block in (block for segment in journal for block in segment.blocks):
-            for change in block.changes if block.name == self._state.name else ():
+            if block.name != self._state.name:
+                continue
+            if block.gap and block.is_blind:
+                added.update(self._bull_jobs)
+            for change in block.changes:
                 if event_sort_key(change.event)[0] <= self._bull_jobs.get(change.id, float("inf")):
                     continue
                 if change.fields:
                     is_custom[change.id] = not change.may_have_generated_id
+                if change.added or change.fields:
+                    added.add(change.id)
                 # An unread job may be unrelated if the counter has reached its ID.
                 is_reached = identity.may_be_generated(change.id) and int(change.id) <= counter
-                if change.state in FINISHED_STATES and is_custom.get(change.id, not is_reached):
+                has_ended = change.state in FINISHED_STATES and change.id in added
+                if has_ended and is_custom.get(change.id, not is_reached):
                     self._added.add(change.id)
 
     def get_end(self, job: JobLine) -> str:

@@ -54,7 +54,8 @@ class ChangeReader:
     def read(self, masters: Masters, readings: EventBatchesByQueue) -> None:
         """Read all data that the events may have changed, and add it to the blocks."""
         for queue, reading in readings.items():
-            if reading.block.gap or reading.block.is_paused:  # an obliterate starts with a pause
+            # An obliterate starts with a pause.
+            if reading.block.gap or reading.block.is_paused is not None:
                 self._counters.pop(queue, None)
             active = self._active[queue]
             if reading.block.gap or reading.block.is_bull:

@@ -19,7 +19,7 @@ from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.data.archive.exports.records import ExportQueueState, QueueCounters
 from sturdis.data.archive.exports.review.period import Period, QueueChangedError
-from sturdis.data.ledger import lines
+from sturdis.data.ledger import lines, schedulers
 from sturdis.data.ledger.events import find_holder
 from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.rollbacks import identify_job
@@ -58,10 +58,8 @@ def mark_exported_jobs(period: Period, export: Iterable[QueueRecord]) -> None:
             )
             if line.state == ORPHANED and not is_known and _is_new_orphan(period, queue, line):
                 ledger.add_job(queue, rules.as_unstarted(line), "unplaced")
-            if line.state == ORPHANED and queue.wipes and "processedOn" not in line.fields:
-                # A snapshot has brought it back, and its scheduler waits for it again.
-                has_run = "id = ? AND scheduler NOT NULL AND presence = 'unplaced' AND state = ?"
-                ledger.update(queue, "state = 'waiting'", has_run, job, "completed")
+            if "finishedOn" not in line.fields:
+                schedulers.reopen_job(ledger, queue, job)
             if stuck.has_unknown_children(line):
                 ledger.update(queue, "presence = 'unplaced'", "id = ? AND is_lost", job)
 
@@ -207,6 +205,8 @@ class LiveCensus:
                 case (bytes(timestamp), finished_on):
                     # Its state is unknown, so it does not show that a scheduler is running.
                     self._ledger.mark_present(queue, job, timestamp, "completed")
+                    if finished_on is None:
+                        schedulers.reopen_job(self._ledger, queue, job)
                     finished += queue.is_bull and finished_on is not None
         return finished
 
@@ -246,11 +246,11 @@ class LiveCensus:
         if not ledger.has(queue, is_gone):
             return
         feed = self._period.feeds[queue.name]
-        schedulers = [*lines.list_schedulers(ledger, queue), *feed.list_lost_schedulers()]
-        due_times = stuck.read_due_times(self._conn, self._live_queue, schedulers)
+        saved = [*lines.list_schedulers(ledger, queue), *feed.list_lost_schedulers()]
+        due_times = stuck.read_due_times(self._conn, self._live_queue, saved)
         ids = [
             job
-            for scheduler, due_ms in zip(schedulers, due_times, strict=True)
+            for scheduler, due_ms in zip(saved, due_times, strict=True)
             for job in (ledger.next_jobs.get_ids(to_bytes(scheduler.id), due_ms) if due_ms else ())
             if not ledger.has(queue, "id = ? AND presence = 'unplaced'", job)
         ]

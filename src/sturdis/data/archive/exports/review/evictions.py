@@ -65,7 +65,10 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
     may_evict_jobs = unexplained > 0 and live.may_any_master_evict_jobs(server.masters)
     for queue in ledger.changed_queues:
         for serial in traceless[queue.name] if may_evict_jobs else ():
-            _doubt_run(ledger, queue, serial)
+            changes = "state = 'waiting', unseen_until_ms = ?"
+            ledger.update(
+                queue, changes, "serial = ? AND state != 'active'", clock.now_ms(), serial
+            )
         # If both of its keys are evicted, a scheduler looks as if the application had removed it.
         if unexplained < evictions:
             queue.unscheduled.clear()
@@ -83,12 +86,6 @@ def _read_hashes(
 ) -> Sequence[Reply]:
     reads = ([("HMGET", queue.key(job), *fields)] for job in jobs)
     return [values for (values,) in execute_batches(conn, reads)]
-
-
-def _doubt_run(ledger: Ledger, queue: QueueHistory, serial: int) -> None:
-    """Record that a job may have finished without its data."""
-    changes = "state = 'waiting', unseen_until_ms = ?"
-    ledger.update(queue, changes, "serial = ? AND state != 'active'", clock.now_ms(), serial)
 
 
 def _doubt_drained_job(
@@ -112,7 +109,7 @@ def _doubt_drained_job(
     is_ahead += " AND (is_initial OR CAST(timestamp AS INTEGER) <= ?) ORDER BY changed DESC LIMIT 1"
     dropped_ms = max(map(lines.get_event_ms, events))
     for (serial,) in ledger.select(queue, "serial", is_ahead, dropped_ms).fetchall():
-        _doubt_run(ledger, queue, serial)
+        ledger.update(queue, "state = 'waiting', was_unsure = 1", "serial = ?", serial)
 
 
 def _find_stubs(

@@ -29,6 +29,9 @@ from sturdis.model.bullmq.text import to_bytes
 
 SAMPLE_INTERVAL_MS = 30_000
 
+LATE = "late"
+"""The reason for a hole that lacks none of Bull's messages, but may hide a deletion among them."""
+
 _WIPES_BY_GAP: dict[str, Wipe] = {"reset": "reset", "rollback": "rollback"}
 
 
@@ -220,7 +223,7 @@ class Period:
             )
             queue.paces[step] = pace
         elif block.is_blind and self._may_follow_deletion(queue, block):
-            self.add_gap(queue, "late", block.time_ms, is_blind=False)
+            self.add_gap(queue, LATE, block.time_ms, is_blind=False)
         elif block.first and not queue.cursor:  # a new stream, which lacks the events of a restore
             for restore in self._take_restores(queue, _precede(block.first)):
                 self._enter_before_reset(queue, restore, block.time_ms)

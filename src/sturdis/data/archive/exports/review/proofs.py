@@ -16,7 +16,7 @@ from sturdis.access.local import clock
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import ExportQueueState, QueueCounters
-from sturdis.data.archive.exports.review.period import Period, ServerRestart
+from sturdis.data.archive.exports.review.period import LATE, Period, ServerRestart
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import lines, rollbacks
 from sturdis.data.ledger.queues import QueueHistory
@@ -47,11 +47,17 @@ def describe_restart(server: PairedServer, run_ids: Collection[str]) -> ServerRe
     )
 
 
+def _list_restart_holes(period: Period, queue: QueueHistory) -> list[Hole]:
+    """Return the holes in which the server can have restarted."""
+    if period.restart is None:
+        return []
+    earliest_ms = period.restart.earliest_ms
+    return [hole for hole in queue.holes if hole.until_ms >= earliest_ms and hole.reason != LATE]
+
+
 def find_restart_hole(period: Period, queue: QueueHistory) -> Hole | None:
     """Return the hole in which the server has restarted, if the queue has one."""
-    holes = queue.holes if period.restart else ()
-    earliest_ms = period.restart.earliest_ms if period.restart else 0
-    return next((hole for hole in holes if hole.until_ms >= earliest_ms), None)
+    return next(iter(_list_restart_holes(period, queue)), None)
 
 
 def has_survivor(period: Period, queue: QueueHistory) -> bool:
@@ -80,7 +86,7 @@ def _prove_wipe(
 def _may_hide_adds(period: Period, queue: QueueHistory, hole: Hole) -> bool:
     """Return whether jobs can have been added unseen. Bull's subscription ends with its server."""
     if queue.is_bull:
-        return hole.is_blind or period.restart is not None
+        return hole.is_blind or (period.restart is not None and hole.reason != LATE)
     return hole.is_blind and hole.reason != "rollback"  # the stream has every event since then
 
 
@@ -94,7 +100,7 @@ def prove_empty_restart(period: Period) -> None:
         return
     latest_ms = period.restart.earliest_ms + 2 * rollbacks.UPTIME_ERROR_MS
     for queue in queues:
-        for hole in (hole for hole in queue.holes if hole.until_ms >= period.restart.earliest_ms):
+        for hole in _list_restart_holes(period, queue):
             # The uptime is too coarse to tell the restart from a trim just before it.
             is_restart = hole.reason != "trimmed" or hole.until_ms > latest_ms
             hole.wipe = "reset"
@@ -285,7 +291,7 @@ class _SnapshotFinder:
         restart = find_restart_hole(self._period, queue)
         is_added = "NOT is_initial AND loss IS NULL AND seen < ?"
         added = self._ledger.count(queue, is_added, restart.step if restart else 0)
-        return queue.census_counter + queue.passed + added
+        return queue.census_ids.stop - 1 + queue.passed + added
 
     def _lacks_keys(self, cutoffs: Mapping[Queue, SnapshotCutoff]) -> bool:
         growth = (now - self._estimate_counter(name) for name, now in self._counters.items())
