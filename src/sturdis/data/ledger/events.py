@@ -134,6 +134,9 @@ def _displace(ledger: Ledger, queue: QueueHistory, change: JobChange, holder: Id
     timestamp = to_bytes(change.fields["timestamp"]) if change.fields else None
     changes = "holds_id = 0, is_displaced = 1, other_timestamp = ?"
     ledger.update(queue, changes, "serial = ?", timestamp, holder.serial)
+    # Bull's message may be older than the restore. Later ones are then about the restored job.
+    if queue.is_bull and holder.restored and timestamp is None:
+        ledger.update(queue, "was_unsure = 1", "serial = ?", holder.serial)
     if holder.state not in TERMINAL_STATES:
         queue.reuse.added_at[holder.serial] = change.added
     supersede(ledger, queue, "serial = ? AND scheduler IS NOT NULL", holder.serial)

@@ -456,6 +456,8 @@ class _Grouping:
             return
         elif wipe:
             kind = self._name_wipe(wipe)
+        elif holes and queue.has_evictions and row.state == "failed":
+            kind = "eviction"
         elif queue.cleaned or holes:
             kind = "clean" if queue.cleaned else UNKNOWN
         else:
