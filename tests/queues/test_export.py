@@ -146,7 +146,9 @@ def test_orphans_and_binary_data_round_trip(conn, tmp_path):
     assert "1 orphaned" in result.stdout
     assert "skipped 1 unrecognized key" in result.stderr
     conn.call("FLUSHALL")
-    assert "will run again" in queues(conn, "restore", tmp_path / "all", "--yes").stderr
+    assert (
+        "will run again" in queues(conn, "restore", tmp_path / "all", "--yes", "--no-pause").stderr
+    )
     assert dump_exported_keys(conn) == before
 
 
@@ -168,11 +170,11 @@ def test_reports_that_are_not_utf8_are_listed_exported_removed_and_restored(conn
     assert [row["queue"] for row in listed] == ["caf\udce8", "caf\udce9", "mails"]
     assert "6 jobs from 3 queues" in queues(conn, "export", "--output", tmp_path / "all").stdout
     conn.call("FLUSHALL")
-    queues(conn, "restore", tmp_path / "all", "--yes")
+    queues(conn, "restore", tmp_path / "all", "--yes", "--no-pause")
     assert dump_exported_keys(conn) == before
     queues(conn, "remove", "caf\udce9", "\udcfe", "--export", tmp_path / "one", "--yes")
     assert conn.call("LRANGE", b"bull:caf\xe9:wait", 0, -1) == (b"1",)
-    queues(conn, "restore", tmp_path / "one", "--yes")
+    queues(conn, "restore", tmp_path / "one", "--yes", "--no-pause")
     assert dump_exported_keys(conn) == before
 
 
@@ -196,7 +198,7 @@ def test_reserved_words_as_ids_are_jobs_and_not_queues(conn, tmp_path):
     before = dump_exported_keys(conn)
     assert "4 jobs from bull:mails" in queues(conn, "export", "--output", tmp_path / "all").stdout
     conn.call("FLUSHALL")
-    queues(conn, "restore", tmp_path / "all", "--yes")
+    queues(conn, "restore", tmp_path / "all", "--yes", "--no-pause")
     assert dump_exported_keys(conn) == before
 
 

@@ -31,7 +31,7 @@ def test_gzipped_export_restores_same_jobs(exported, tmp_path, name):
     conn, before, plain = exported
     # `cat a.gz b.gz` is a valid file too.
     (tmp_path / name).write_bytes(gzip.compress(plain[:1000]) + gzip.compress(plain[1000:]))
-    assert queues(conn, "restore", tmp_path / name, "--yes").returncode == 0
+    assert queues(conn, "restore", tmp_path / name, "--yes", "--no-pause").returncode == 0
     assert (
         dump_exported_keys(conn).items()
         >= {key: before[key] for key in before if b":id" not in key}.items()

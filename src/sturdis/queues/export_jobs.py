@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from sturdis.access.bullmq.export_file import ExportFile
+from sturdis.access.bullmq.export_file import LineSink
 from sturdis.access.bullmq.export_format import (
     FULL_EXPORT_FORMAT,
     FULL_EXPORT_REASON,
@@ -93,7 +93,7 @@ class JobExporter:
         conn: RedisConnection,
         majors: Mapping[Queue, int],
         index: ExportJobIndex,
-        file: ExportFile,
+        file: LineSink,
         tally: QueueExportStats,
         *,
         progress: Callable[[], None],

@@ -1,13 +1,15 @@
 """`queues export`: saves whole queues from all databases and masters, with read commands only."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
+from types import MappingProxyType
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import discovery
-from sturdis.access.bullmq.export_file import ExportFile
+from sturdis.access.bullmq import discovery, events
+from sturdis.access.bullmq.export_file import ExportFile, LineSink
 from sturdis.access.bullmq.export_format import ExportSource, KeyLine, QueueLine, SchedulerLine
 from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.bullmq.reader import read_keys, scan_members, to_fields, ttl_to_expiry_ms
@@ -18,6 +20,7 @@ from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import (
     RedisConnection,
+    RefusedError,
     check_reply,
     execute_batches,
     execute_pipeline,
@@ -90,6 +93,7 @@ def export(
             progress=progress,
             tally=QueueExportStats(unread=set() if skips_large else None),
             checks_json=True,
+            last_events=_read_last_events(masters, majors),
         )
         if stats.unread:
             jobs = pluralize(len(stats.unread), "job")
@@ -101,6 +105,16 @@ def export(
         coverage = replace(coverage, failures=(*coverage.failures, *displaced))
         size = file.finish(coverage.gaps)
     return QueueExportResult([snapshot.queue for snapshot in snapshots], stats, coverage, size)
+
+
+def _read_last_events(masters: Masters, majors: Mapping[Queue, int]) -> dict[Queue, str]:
+    """Return the point from which a restore can tell by the events which jobs have finished."""
+    last_events: dict[Queue, str] = {}
+    for conn, db, group in masters.group_by_location(majors):
+        names = [queue for queue, major in group.items() if major != LEGACY_BULL_VERSION]
+        with suppress(RefusedError), keyspace.using_database(conn, db):
+            last_events |= dict(zip(names, events.read_last_ids(conn, names), strict=True))
+    return last_events
 
 
 def describe_displaced_jobs(queue: Queue) -> str:
@@ -118,11 +132,12 @@ def get_major_version(found: QueueSnapshot) -> int:
 def write_queues(
     masters: Masters,
     majors: Mapping[Queue, int],
-    file: ExportFile,
+    file: LineSink,
     progress: Callable[[int], None],
     tally: QueueExportStats | None = None,
     *,
     checks_json: bool = False,
+    last_events: Mapping[Queue, str] = MappingProxyType({}),
 ) -> QueueExportStats:
     """Write the queues in `majors`, which maps each queue to its major version.
 
@@ -147,7 +162,7 @@ def write_queues(
             exporter.scan(at_once=KEYS_PER_SCAN)
             write_jobs(exporter)
             for queue in group:
-                write_references(exporter, queue)
+                write_references(exporter, queue, last_event=last_events.get(queue, ""))
     return tally
 
 
@@ -164,6 +179,8 @@ def write_references(
     exporter: JobExporter,
     queue: Queue,
     unwritten: UnwrittenNameFilter = lambda _queue, _role, names: names,
+    *,
+    last_event: str = "",
 ) -> None:
     """Write a queue's schedulers, deduplication keys, metrics and settings.
 
@@ -187,7 +204,7 @@ def write_references(
     _write_metrics(exporter, queue, has_metrics)
     if has_read_references:  # they may point to jobs that are newer than the ID counter
         settings = execute_pipeline(exporter.conn, settings_reads)
-    _write_settings(exporter, queue, settings)
+    _write_settings(exporter, queue, settings, last_event)
 
 
 def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes]) -> None:
@@ -257,7 +274,9 @@ def _write_metrics(exporter: JobExporter, queue: Queue, existing: Sequence[Reply
                 exporter.file.write([line])
 
 
-def _write_settings(exporter: JobExporter, queue: Queue, replies: Sequence[Reply]) -> None:
+def _write_settings(
+    exporter: JobExporter, queue: Queue, replies: Sequence[Reply], last_event: str
+) -> None:
     meta, is_bull_paused, counter = replies
     settings = to_fields(meta)
     if exporter.majors[queue] == LEGACY_BULL_VERSION and not isinstance(is_bull_paused, bytes):
@@ -268,6 +287,7 @@ def _write_settings(exporter: JobExporter, queue: Queue, replies: Sequence[Reply
         settings=settings,
         is_paused="paused" in settings or isinstance(is_bull_paused, bytes),
         last_id=_parse_counter(counter),
+        last_event=last_event,
         **exporter.common_fields(queue),
     )
     exporter.file.write([line])

@@ -13,6 +13,8 @@ from sturdis.access.bullmq.export_format import FixLine, encode
 from sturdis.access.bullmq.restore import run
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore.destination import BATCH_SIZE
+from sturdis.access.bullmq.restore.job_comparison import Review
+from sturdis.access.bullmq.restore.plan import JobRestorePlan
 from sturdis.access.bullmq.restore.run import JobRestoreResult
 from sturdis.access.bullmq.restore.targets import (
     JobRestoreOptions,
@@ -39,17 +41,19 @@ def restore(
     source_db: int | None = None,
     batch: int = BATCH_SIZE,
     after_restart: bool = False,
+    review: Review | None = None,
+    planned: JobRestorePlan | None = None,
 ) -> JobRestoreResult:
     """Restore a file's jobs and undo its recorded repairs. See `JobRestoreOptions` for the flags.
 
     Raises:
         SturdisError: Propagated from `resolve_destinations` or `run.restore`.
     """
-    options = JobRestoreOptions(again, release, new_ids, source_db, after_restart=after_restart)
+    options = JobRestoreOptions(again, release, new_ids, source_db, after_restart, review)
     with Masters(conn) as masters:
         by_queue = resolve_destinations(masters, saved, options)
         result = run.restore(
-            path, saved, targets=by_queue, options=options, on_progress=on_progress, batch=batch
+            path, saved, by_queue, options, on_progress, batch=batch, planned=planned
         )
         if saved.fixes:
             fixes = (

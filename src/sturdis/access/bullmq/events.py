@@ -96,13 +96,33 @@ def _event_size(event: Event) -> int:
 
 def read_last_id(conn: Connection, queue: Queue, until: str = "+") -> str:
     """Return the newest event ID up to `until`, or an empty string if there is none."""
-    (events,) = _read_ranges(conn, [("XREVRANGE", queue.key("events"), until, "-", "COUNT", 1)])
-    return next((event.id for event in events), "")
+    return read_last_ids(conn, [queue], until)[0]
+
+
+def read_last_ids(conn: Connection, queues: Sequence[Queue], until: str = "+") -> list[str]:
+    """Like `read_last_id`, for queues in one database."""
+    reads = [("XREVRANGE", queue.key("events"), until, "-", "COUNT", 1) for queue in queues]
+    return [next((event.id for event in newest), "") for newest in _read_ranges(conn, reads)]
 
 
 def read_extent(conn: Connection, queue: Queue) -> StreamExtent:
     """Return the range of event IDs in a queue's stream."""
-    key = queue.key("events")
+    return read_extents(conn, [queue])[0]
+
+
+def read_extents(conn: Connection, queues: Sequence[Queue]) -> list[StreamExtent]:
+    """Like `read_extent`, for queues in one database. Missing streams cost one command each."""
+    keys = [queue.key("events") for queue in queues]
+    counts = (
+        execute_pipeline(conn, [("EXISTS", key) for key in keys]) if keys[1:] else [1] * len(keys)
+    )
+    return [
+        _read_stream_extent(conn, key) if count else StreamExtent(is_untrimmed=True)
+        for key, count in zip(keys, counts, strict=True)
+    ]
+
+
+def _read_stream_extent(conn: Connection, key: str) -> StreamExtent:
     ends = [("XRANGE", key, "-", "+", "COUNT", 1), ("XREVRANGE", key, "+", "-", "COUNT", 1)]
     oldest, newest = (take_batch(events, 1) for events in _read_ranges(conn, ends))
     reply = None

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from datetime import UTC, datetime
 from io import FileIO
 from pathlib import Path
+from typing import Protocol
 
 from sturdis.access.bullmq.export_format import (
     ExportFooter,
@@ -56,6 +57,16 @@ def translate_write_errors(path: Path, effect: str, advice: str) -> Iterator[Non
     except OSError as error:
         headline, why = f"cannot write {path}, so {effect}", error.strerror or str(error)
         raise OutputError("output.file", headline, why=why, do=advice) from error
+
+
+class LineSink(Protocol):
+    """Where an export writes its lines."""
+
+    name: str
+    """The file ID for these lines."""
+
+    def write(self, lines: Iterable[QueueRecord]) -> None:
+        """Append records."""
 
 
 class ExportFile(AbstractContextManager["ExportFile"]):

@@ -121,6 +121,8 @@ class QueueLine(QueueRecord, kw_only=True):
     """The contents of the `meta` hash."""
     is_paused: bool
     last_id: NonNegativeInt
+    last_event: str = ""
+    """In a file from `queues export`, the queue's last event before its jobs were read."""
     must_pause: bool = False
     """Whether the paused state was lost, so a restore must pause the queue even if in use."""
     is_obliterate_pause: bool = False
@@ -442,6 +444,14 @@ def is_in_flow(job: JobLine) -> bool:
     """Return whether a job has a parent or children."""
     has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
     return bool(has_children) or "parentKey" in job.fields or job.state == "waiting-children"
+
+
+def get_parent_base(job: JobLine) -> str:
+    """Return the key prefix of the parent's queue; the parent's id may have colons."""
+    try:
+        return f"{json.loads(job.fields['parent'])['queueKey']}:"
+    except (KeyError, TypeError, ValueError):
+        return job.fields["parentKey"].rpartition(":")[0] + ":"
 
 
 def get_held_fields(job: JobLine | None) -> dict[str, str]:

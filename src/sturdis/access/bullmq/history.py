@@ -2,12 +2,14 @@
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import Literal, NamedTuple
 
 from sturdis.access.bullmq import reader
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.access.redis.masters import Masters
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.requeue_marks import RequeueMark, parse_requeue_marks
@@ -22,6 +24,8 @@ OUTDATED_FILE = "outdated"
 
 HISTORY_TTL_SECONDS = 30 * 86_400
 """Must match the expiry in `queue.lua`."""
+
+RECORDS_PER_READ = 50
 
 LAST_BATCH_FIELD = "last batch"
 
@@ -64,7 +68,25 @@ def parse_batches(fields: Mapping[bytes, bytes]) -> list[RestoredBatch]:
 
 def read_all(conn: RedisConnection, queue: Queue) -> dict[bytes, bytes]:
     """Return all fields of a queue's record. Raises like `read_restore_markers`."""
-    return {to_bytes(name): to_bytes(value) for name, value in _read_fields(conn, queue)}
+    return _encode_fields(_read_fields(conn, queue))
+
+
+def iter_records(
+    masters: Masters, queues: Iterable[Queue]
+) -> Iterator[tuple[Queue, dict[bytes, bytes]]]:
+    """Like `read_all`, for many queues at a time."""
+    for conn, db, group in masters.group_by_location(dict.fromkeys(queues)):
+        remaining = iter(group)
+        while batch := [*islice(remaining, RECORDS_PER_READ)]:
+            keys = [queue.key(to_bytes(HISTORY_KEY)) for queue in batch]
+            with keyspace.using_database(conn, db):
+                contents = [*reader.read_keys(conn, "hash", keys)]
+            for queue, content in zip(batch, contents, strict=True):
+                yield queue, _encode_fields(zip(content[::2], content[1::2], strict=True))
+
+
+def _encode_fields(fields: Iterable[tuple[str, str]]) -> dict[bytes, bytes]:
+    return {to_bytes(name): to_bytes(value) for name, value in fields}
 
 
 def filter_markers(fields: Mapping[bytes, bytes], file: str) -> Iterator[tuple[bytes, bytes]]:
@@ -73,14 +95,14 @@ def filter_markers(fields: Mapping[bytes, bytes], file: str) -> Iterator[tuple[b
     return (pair for pair in fields.items() if pair[0].endswith(suffix) or b"@" not in pair[0])
 
 
-def record_deletion(conn: RedisConnection, queue: Queue, file: str, time_ms: int) -> None:
-    """Record that a restore has found a file's jobs deleted. Errors are ignored."""
-    with keyspace.using_database(conn, queue.db):
-        _write_field(conn, queue, f"deletion {time_ms}@{file}", "found")
+def record_deletions(masters: Masters, files: Mapping[Queue, Iterable[str]], time_ms: int) -> None:
+    """Record that a restore has found the jobs of these files deleted. Errors are ignored."""
+    names = {queue: [f"deletion {time_ms}@{file}" for file in ids] for queue, ids in files.items()}
+    _write_fields(masters, names, "found")
 
 
 def parse_deletions(fields: Mapping[bytes, bytes], file: str) -> list[int]:
-    """Return the times at which `record_deletion` was called for a file."""
+    """Return the times at which `record_deletions` was called for a file."""
     names = (name for name, value in filter_markers(fields, file) if value == b"found")
     return [as_int(name.removeprefix(b"deletion ").partition(b"@")[0]) for name in names]
 
@@ -90,29 +112,30 @@ def has_obliterate(fields: Mapping[bytes, bytes], file: str) -> bool:
     return to_bytes(f"obliterate@{file}") in fields
 
 
-def publish_restore(conn: RedisConnection, queue: Queue) -> str:
-    """Add a restore's event to a BullMQ queue, and return its ID, or "" if the server refuses.
+def publish_restore(masters: Masters, queues: Iterable[Queue]) -> dict[Queue, str]:
+    """Add a restore's event to each BullMQ queue, and return the IDs that the server has given.
 
-    While the stream has this event, it has all later ones too.
+    While a stream has this event, it has all later ones too.
     """
-    with keyspace.using_database(conn, queue.db):
-        event = conn.call("XADD", queue.key("events"), "*", "event", RESTORE_EVENT)
-    return to_text(event) if isinstance(event, bytes) else ""
+    adds = {queue: [("XADD", queue.key("events"), "*", "event", RESTORE_EVENT)] for queue in queues}
+    replies = masters.call_per_queue(adds).items()
+    return {queue: to_text(event) for queue, (event,) in replies if isinstance(event, bytes)}
 
 
-def require_readable(conn: RedisConnection, queue: Queue) -> None:
-    """Check that the record's format is supported before a script accesses it.
+def require_readable(conn: RedisConnection, *queues: Queue) -> None:
+    """Check that the format of each queue's record is supported before a script accesses it.
 
-    Args:
-        conn: The connection, with the queue's database selected.
-        queue: The queue.
+    The queues' database must be selected.
 
     Raises:
         FormatError: `format.newer`.
     """
-    match conn.call("HMGET", queue.key(HISTORY_KEY), "format"):  # the script reports a refusal
-        case (bytes(version),) if version.isdigit():
-            formats.require_known(f"the record of removed jobs {queue}:{HISTORY_KEY}", int(version))
+    reads = [("HMGET", queue.key(HISTORY_KEY), "format") for queue in queues]
+    for queue, reply in zip(queues, conn.call_all(reads), strict=True):
+        match reply:  # the script reports a refusal
+            case (bytes(version),) if version.isdigit():
+                name = f"the record of removed jobs {queue}:{HISTORY_KEY}"
+                formats.require_known(name, int(version))
 
 
 def read_restore_markers(
@@ -165,27 +188,34 @@ def _read_fields(conn: RedisConnection, queue: Queue) -> list[tuple[str, str]]:
     return [*zip(content[::2], content[1::2], strict=True)]
 
 
-def record_restored_file(conn: RedisConnection, queue: Queue, file: str) -> None:
-    """Record that a backup file was restored, since finished jobs are not marked individually.
+def record_restored_files(masters: Masters, files: Mapping[Queue, Iterable[str]]) -> None:
+    """Record that backup files were restored, since finished jobs are not marked individually.
 
-    Errors are ignored, since the only consequence is that `restore` offers the file again.
+    Errors are ignored, since the only consequence is that `restore` offers a file again.
     """
-    _write_field(conn, queue, f"from@{file}", "backup")
+    names = {queue: [f"from@{file}" for file in ids] for queue, ids in files.items()}
+    _write_fields(masters, names, "backup")
 
 
-def _write_field(conn: RedisConnection, queue: Queue, name: str, value: str) -> bool:
-    """Set a field and renew the record's expiry. Return False if the server refuses the field."""
-    key = queue.key(HISTORY_KEY)
-    replies = conn.call_all([("HSET", key, name, value), ("EXPIRE", key, HISTORY_TTL_SECONDS)])
-    return isinstance(replies[0], int)
+def _write_fields(masters: Masters, names: Mapping[Queue, Sequence[str]], value: str) -> set[Queue]:
+    """Set fields and renew each record's expiry. Return the queues that have accepted them."""
+    writes = {
+        queue: [
+            ("HSET", queue.key(HISTORY_KEY), *chain(*((name, value) for name in fields))),
+            ("EXPIRE", queue.key(HISTORY_KEY), HISTORY_TTL_SECONDS),
+        ]
+        for queue, fields in names.items()
+        if fields
+    }
+    replies = masters.call_per_queue(writes).items()
+    return {queue for queue, (added, _is_renewed) in replies if isinstance(added, int)}
 
 
 def record_restore_stage(
-    conn: RedisConnection, queue: Queue, token: str, stage: RestoreStage
-) -> bool:
-    """Record that a restore has begun or ended. Return False if the server refuses that."""
-    with keyspace.using_database(conn, queue.db):
-        return _write_field(conn, queue, f"restore@{token}", stage)
+    masters: Masters, queues: Iterable[Queue], token: str, stage: RestoreStage
+) -> set[Queue]:
+    """Record that a restore has begun or ended. Return the queues that have accepted that."""
+    return _write_fields(masters, {queue: [f"restore@{token}"] for queue in queues}, stage)
 
 
 def read_restore_stage(conn: RedisConnection, queue: Queue, token: str) -> RestoreStage | None:

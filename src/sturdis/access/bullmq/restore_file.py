@@ -25,12 +25,13 @@ from sturdis.access.bullmq.export_format import (
     QueueRecord,
     SchedulerLine,
     UnchangedJobsLine,
+    get_parent_base,
     get_priority,
 )
 from sturdis.access.bullmq.gzipped import open_decompressed
 from sturdis.errors import UsageError
 from sturdis.model.bullmq import identity
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.units import human_bytes
@@ -78,10 +79,14 @@ class ExportSummary(Struct):
     """The source databases. Empty if not recorded, as in files written by Sturdis 109b777."""
     reasons: set[str] = field(default_factory=set)
     """The `reason` values in the file, which identify the commands that wrote it."""
+    is_from_server: bool = False
+    """Whether the file has whole queues, and not only the jobs that a backup has found lost."""
     started: str = ""
     """The time at which `queues export` started."""
     settings: dict[Queue, QueueLine] = field(default_factory=dict)
     schedulers: int = 0
+    parent_queues: set[Queue] = field(default_factory=set)
+    """The queues of the saved jobs' parents."""
     last_ids: Counter[Queue] = field(default_factory=Counter)
     """The highest auto-generated job ID in each queue."""
     last_priorities: Counter[Queue] = field(default_factory=Counter)
@@ -148,6 +153,7 @@ def add_to_summary(saved: ExportSummary, line: ExportLine | QueueRecord, offset:
     if isinstance(line, ExportHeader):
         saved.servers.add(line.source.server)
         saved.started = line.started
+        saved.is_from_server |= line.source.db is not None
     if not isinstance(line, QueueRecord):
         return
     queue = get_line_queue(line)
@@ -194,12 +200,18 @@ def _add_job(saved: ExportSummary, queue: Queue, job: JobLine) -> None:
         # Older undo files lack the counter, but every add raises it, even with a custom ID.
         counter = job.last_id or min(int(job.id), saved.jobs[queue, job.state])
         saved.last_ids[queue] = max(saved.last_ids[queue], counter)
+    if "parentKey" in job.fields and (parents := _find_parent_queue(job)):
+        saved.parent_queues.add(parents)
     if job.deduplication:  # a job deferred behind this one has already been assigned an ID
         held = dict(zip(job.deduplication[2::2], job.deduplication[3::2], strict=False))
         _update_last_id(saved, queue, held.get("jid", ""), held.get("opts"))
     if job.state == "prioritized" and not job.place.endswith("inf"):
         counter = int(float(job.place)) % PRIORITY_UNIT
         saved.last_priorities[queue] = max(saved.last_priorities[queue], counter)
+
+
+def _find_parent_queue(child: JobLine) -> Queue | None:
+    return queue_from_base(to_bytes(get_parent_base(child).removesuffix(":")), child.db)
 
 
 def _update_last_id(saved: ExportSummary, queue: Queue, job_id: str, options: str | None) -> None:

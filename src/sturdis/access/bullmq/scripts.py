@@ -5,6 +5,7 @@ import pkgutil
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from typing import Literal
 
 from sturdis.access.redis.client import RedisConnection, RefusedError, ReplyTooLargeError
@@ -13,7 +14,7 @@ from sturdis.errors import TargetError
 from sturdis.model.bullmq.dialects import FIRST_RELEASES
 from sturdis.model.bullmq.keys import PART_TYPES, STATES
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import ErrorReply, Reply, as_text
+from sturdis.model.replies import Command, ErrorReply, Reply, as_text
 from sturdis.model.running_command import suggest
 from sturdis.model.slots import extract_hash_tag
 
@@ -86,6 +87,37 @@ ADVICE_BY_ERROR_CODE = {
 """Advice for each error reply, keyed by its first word."""
 
 
+def build_command(
+    conn: RedisConnection,
+    name: ScriptName,
+    queue: Queue,
+    release: int,
+    *arguments: str | bytes | int,
+) -> Command:
+    """Return the EVALSHA for a script. If `is_unsupported` with its reply, use `run` instead."""
+    # In a cluster, the declared keys route the script to the queue's master. The second key never
+    # exists, so the server rejects the script during slot migration, when it could fail halfway.
+    # Dragonfly with --lock_on_hashtags also uses these keys for locking.
+    keys = (queue.key("meta"), queue.key("sturdis:spare")) if extract_hash_tag(queue.base) else ()
+    if isinstance(conn, ClusterLink) and not keys:
+        raise _missing_hash_tag_error(queue)
+    return "EVALSHA", _compute_sha(name), len(keys), *keys, queue.key(""), release, *arguments
+
+
+@cache
+def _compute_sha(name: ScriptName) -> str:
+    return hashlib.sha1(SCRIPTS[name], usedforsecurity=False).hexdigest()
+
+
+def is_unsupported(reply: Reply) -> bool:
+    """Return whether a script did not start, for a reason that `run` works around."""
+    return isinstance(reply, ErrorReply) and bool(reply.requires_key or _needs_source(reply))
+
+
+def _needs_source(reply: ErrorReply) -> bool:
+    return reply.is_command_unavailable or reply.text.startswith("NOSCRIPT")
+
+
 def run(
     conn: RedisConnection,
     name: ScriptName,
@@ -102,26 +134,16 @@ def run(
         release: The queue's BullMQ major version, 2 for Bull 3, or 0 if unknown.
         arguments: Script-specific arguments.
     """
-    script = SCRIPTS[name]
-    # In a cluster, the declared keys route the script to the queue's master. The second key never
-    # exists, so the server rejects the script during slot migration, when it could fail halfway.
-    # Dragonfly with --lock_on_hashtags also uses these keys for locking.
-    keys = (queue.key("meta"), queue.key("sturdis:spare")) if extract_hash_tag(queue.base) else ()
-    if isinstance(conn, ClusterLink) and not keys:
-        raise _missing_hash_tag_error(queue)
-    script_arguments = (queue.key(""), release, *arguments)
-    reply = _evaluate(conn, script, len(keys), *keys, *script_arguments)
+    reply = _evaluate(conn, name, *build_command(conn, name, queue, release, *arguments)[2:])
     if isinstance(reply, ErrorReply) and reply.requires_key:
-        reply = _evaluate(conn, script, 1, queue.key("meta"), *script_arguments)
+        reply = _evaluate(conn, name, 1, queue.key("meta"), queue.key(""), release, *arguments)
     return reply
 
 
-def _evaluate(conn: RedisConnection, script: bytes, *rest: str | bytes | int) -> Reply:
-    reply = conn.call("EVALSHA", hashlib.sha1(script, usedforsecurity=False).hexdigest(), *rest)
-    if isinstance(reply, ErrorReply) and (
-        reply.is_command_unavailable or reply.text.startswith("NOSCRIPT")
-    ):
-        reply = conn.call("EVAL", script, *rest)
+def _evaluate(conn: RedisConnection, name: ScriptName, *rest: str | bytes | int) -> Reply:
+    reply = conn.call("EVALSHA", _compute_sha(name), *rest)
+    if isinstance(reply, ErrorReply) and _needs_source(reply):
+        reply = conn.call("EVAL", SCRIPTS[name], *rest)
     return reply
 
 

@@ -27,30 +27,35 @@ def detect_version(conn: RedisConnection, queue: Queue, asked: int | None = None
         UsageError: `usage` if the queue is missing or its version is unsupported.
         RefusedError: The user lacks permission to read the queue.
     """
-    snapshot, versions = _find_possible_versions(conn, queue)
-    return asked or dialects.select_job_layout_version(versions, is_paused=snapshot.is_paused)
+    version = detect_snapshot_version(conn, require_queue(conn, queue))
+    return asked or version
+
+
+def detect_snapshot_version(conn: RedisConnection, snapshot: QueueSnapshot) -> int:
+    """Like `detect_version`, for a queue that has just been read."""
+    versions = _find_possible_versions(conn, snapshot)
+    return dialects.select_job_layout_version(versions, is_paused=snapshot.is_paused)
 
 
 def detect_pause_version(conn: RedisConnection, queue: Queue, asked: int | None = None) -> int:
     """Like `detect_version`, but return 0 if the pause format is ambiguous."""
-    _snapshot, versions = _find_possible_versions(conn, queue)
+    versions = _find_possible_versions(conn, require_queue(conn, queue))
     return asked or dialects.select_pause_version(versions)
 
 
 def is_release_unknown(conn: RedisConnection, queue: Queue, asked: int | None) -> bool:
     """Return whether a queue may use any release of BullMQ 5. Only a `Queue` object records it."""
-    snapshot, versions = _find_possible_versions(conn, queue)
+    snapshot = require_queue(conn, queue)
+    versions = _find_possible_versions(conn, snapshot)
     major = dialects.FIRST_RELEASES["retry_relinks_child"][0]
     if asked:
         return asked == major != dialects.parse_major_version(snapshot.release)
     return major in versions and not snapshot.release
 
 
-def _find_possible_versions(
-    conn: RedisConnection, queue: Queue
-) -> tuple[QueueSnapshot, tuple[int, ...]]:
-    """Return a queue's snapshot and the BullMQ major versions that may be using it."""
-    snapshot = require_queue(conn, queue)
+def _find_possible_versions(conn: RedisConnection, snapshot: QueueSnapshot) -> tuple[int, ...]:
+    """Return the BullMQ major versions that may be using a queue."""
+    queue = snapshot.queue
     if snapshot.major > MAX_SUPPORTED_VERSION:
         raise UsageError(
             "usage",
@@ -59,10 +64,8 @@ def _find_possible_versions(
             do="call the equivalent BullMQ method from your application instead",
         )
     if snapshot.is_bull:
-        return snapshot, (LEGACY_BULL_VERSION,)
-    return snapshot, dialects.infer_major_versions(
-        snapshot.release, _read_version_hints(conn, snapshot)
-    )
+        return (LEGACY_BULL_VERSION,)
+    return dialects.infer_major_versions(snapshot.release, _read_version_hints(conn, snapshot))
 
 
 def _read_version_hints(conn: RedisConnection, snapshot: QueueSnapshot) -> dialects.VersionHints:

@@ -3,9 +3,16 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
+from itertools import chain, islice
 from typing import TypeVar
 
-from sturdis.access.redis.client import RedisConnection, RefusedError, execute_batches, info
+from sturdis.access.redis.client import (
+    MAX_PIPELINE_COMMANDS,
+    RedisConnection,
+    RefusedError,
+    execute_batches,
+    info,
+)
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.access.redis.dragonfly import emulates_cluster
 from sturdis.access.redis.keyspace import using_database
@@ -131,6 +138,21 @@ class Masters(AbstractContextManager["Masters"]):
         for conn, db, group in self.group_by_location(commands):
             with using_database(conn, db):
                 replies.update(zip(group, execute_batches(conn, group.values()), strict=True))
+        return replies
+
+    def call_per_queue(
+        self, commands: Mapping[Queue, Sequence[Command]]
+    ) -> dict[Queue, Sequence[Reply]]:
+        """Like `execute_per_queue`, for commands with short replies. Errors are returned."""
+        replies: dict[Queue, Sequence[Reply]] = {}
+        for conn, db, group in self.group_by_location(commands):
+            remaining = chain.from_iterable(group.values())
+            received: list[Reply] = []
+            with using_database(conn, db):
+                while batch := [*islice(remaining, MAX_PIPELINE_COMMANDS)]:
+                    received += conn.call_all(batch)
+            ordered = iter(received)
+            replies |= {queue: [*islice(ordered, len(sent))] for queue, sent in group.items()}
         return replies
 
     @contextmanager

@@ -42,6 +42,11 @@ if TYPE_CHECKING:
 @click.option(
     "--again", is_flag=True, help="Restore jobs even if they may have run since they were exported."
 )
+@click.option(
+    "--pause/--no-pause",
+    default=None,
+    help="Pause the queues of an export (default: only if a job may have run already).",
+)
 @dry_run_option
 @yes_option
 @bullmq_version_option
@@ -70,11 +75,16 @@ def restore(
     restore the same file again. Queues are restored to their original databases, unless the Redis
     URL selects one.
 
+    Jobs that have finished since an export are skipped. If a queue's events do not reach back to
+    the export, its jobs may have run, so the queue is paused.
+
     Exit code: 1 if a clean, remove or repair could not be fully undone.
     """
     from sturdis.access.bullmq.restore.targets import map_destinations
     from sturdis.access.bullmq.restore_file import read_summary
     from sturdis.cli.restore import jobs as restore_jobs
+    from sturdis.cli.restore.queues import review_export_file
+    from sturdis.data.restore.queues.outcomes import QueueRestoreOptions
 
     allow_rerun = options["again"]
     version = options["release"] or 0
@@ -98,6 +108,9 @@ def restore(
             saved=export,
             repeat=typed,
         )
+        if export.is_from_server:
+            choice = QueueRestoreOptions(pause=options["pause"], release=version, again=allow_rerun)
+            origin = review_export_file(origin, file, server, choice)
         choices = restore_jobs.JobRestoreArgs(
             dry_run=dry_run, yes=yes, new_ids=new_ids, release=version, source_db=source_db
         )
@@ -163,7 +176,7 @@ def _iter_database_notes(
 def _iter_notes(export: "ExportSummary", *, allow_rerun: bool) -> "Iterator[str]":
     from sturdis.access.bullmq.export_format import FULL_EXPORT_REASON, NON_REMOVING_REASONS
 
-    if FULL_EXPORT_REASON in export.reasons:
+    if FULL_EXPORT_REASON in export.reasons and (allow_rerun or not export.is_from_server):
         yield "Jobs that finished after the export and were then removed will run again."
     if export.reasons.intersection(NON_REMOVING_REASONS):
         outcome = (

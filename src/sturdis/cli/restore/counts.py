@@ -45,8 +45,11 @@ class RestoreJobCounts:
         for (queue, state), number in (+plan.jobs).most_common():
             by_queue.setdefault(queue, Counter())[state] = number
         held_back = 0
+        by_name = {(outcome.queue.base, outcome.queue.db or 0): outcome for outcome in outcomes}
+        # A plan omits the database if the address selects it.
+        by_base = {outcome.queue.base: outcome for outcome in reversed(outcomes)}
         for queue, states in by_queue.items():
-            if outcome := _find_outcome(queue, outcomes):
+            if outcome := by_name.get((queue.base, queue.db or 0), by_base.get(queue.base)):
                 active = min(outcome.jobs["interrupted"], states["failed"])
                 held = min(outcome.held_back, states["waiting"])
                 states -= Counter(failed=active, waiting=held)
@@ -119,15 +122,6 @@ class RestoreJobCounts:
             "such as the next "
             "job of a scheduler, or jobs whose data survived while their list was deleted."
         )
-
-
-def _find_outcome(
-    queue: Queue, outcomes: Sequence[QueueRestoreOutcome]
-) -> QueueRestoreOutcome | None:
-    # A plan omits the database if the address selects it.
-    candidates = [outcome for outcome in outcomes if outcome.queue.base == queue.base]
-    exact = [outcome for outcome in candidates if (outcome.queue.db or 0) == (queue.db or 0)]
-    return next(iter(exact or candidates), None)
 
 
 def format_states_table(by_queue: Mapping[str, Mapping[str, int]], limit: int) -> str:

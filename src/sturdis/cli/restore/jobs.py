@@ -1,8 +1,8 @@
 """Plan, confirm and report job restores for `queues restore` and `restore --queue`."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.restore import plan as planning
 from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore.job_comparison import Review
 from sturdis.access.bullmq.restore.plan import DATA_LOSS_REASONS, FailedChild, JobRestorePlan
 from sturdis.access.bullmq.restore.run import JobRestoreResult
 from sturdis.access.bullmq.restore.targets import JobRestoreOptions
@@ -86,6 +87,11 @@ class RestoreOrigin:
     """The job count shown for this loss in the list of losses."""
     recording: Callable[[RedisConnection], AbstractContextManager[object]] = nullcontext
     """Returns the context in which the jobs are written."""
+    review: Review | None = None
+    complete: Callable[[RedisConnection, JobRestorePlan, "RestoreOrigin"], "RestoreOrigin"] = (
+        lambda _link, _plan, origin: origin
+    )
+    """Returns the origin with the notes and hooks that depend on the plan."""
 
     def count_jobs(self, plan: JobRestorePlan) -> RestoreJobCounts | None:
         """Count a plan's jobs like the list of losses, or return None for a user's file."""
@@ -102,6 +108,7 @@ class RestoreOutput:
     needs_second_pass: bool = False
     """Whether jobs may have been lost between the search and the end of this restore."""
     has_reused_ids: bool = False
+    parent_queues: Collection[Queue] = ()
 
 
 def run(
@@ -130,14 +137,36 @@ def perform_restore(
 ) -> RestoreOutput:
     """Like `run`, but leave printing the result to the caller."""
     saved = origin.saved or read_summary(path)
-    options = JobRestoreOptions(origin.again, choices.release, choices.new_ids, choices.source_db)
+    options = JobRestoreOptions(
+        origin.again, choices.release, choices.new_ids, choices.source_db, review=origin.review
+    )
+    with ExitStack() as stack:
+        with _connect(server) as conn, live.spinner("Comparing the jobs with the server"):
+            plan = stack.enter_context(planning.plan_restore(conn, path, saved, options))
+            origin = origin.complete(conn, plan, origin)
+        return _carry_out(
+            output, server, path, plan, origin=origin, choices=choices, options=options
+        )
+
+
+@contextmanager
+def _connect(server: ConnectedServer) -> Iterator[RedisConnection]:
     denied_message = f"{server.name} does not allow reading its queues"
-    with (
-        server.link() as conn,
-        scripts.translate_redis_errors(conn, denied_message),
-        live.spinner("Comparing the jobs with the server"),
-    ):
-        plan = planning.plan_restore(conn, path, saved, options)
+    with server.link() as conn, scripts.translate_redis_errors(conn, denied_message):
+        yield conn
+
+
+def _carry_out(
+    output: Output,
+    server: ConnectedServer,
+    path: Path,
+    plan: JobRestorePlan,
+    *,
+    origin: RestoreOrigin,
+    choices: JobRestoreArgs,
+    options: JobRestoreOptions,
+) -> RestoreOutput:
+    """Show a plan, and restore its jobs once the user has confirmed it."""
     plan_output = screen.join_sections(
         format_plan(plan, origin, server.commands),
         screen.wrap_paragraph(f"Destination: {server.description}"),
@@ -160,7 +189,7 @@ def perform_restore(
             "Restore them?", yes=choices.yes, refused="nothing was restored", do=advice
         )
         mapping_path = _write_id_mapping(output, server, plan.renamed)
-        with server.link() as conn, scripts.translate_redis_errors(conn, denied_message):
+        with _connect(server) as conn:
             result = _restore(
                 output, server.name, conn, path, plan=plan, origin=origin, options=options
             )
@@ -182,8 +211,11 @@ def perform_restore(
     if counts and counts.unfinished:
         values["unfinished_jobs"] = max(0, result.back - counts.extra_count)
     is_incomplete = result.conflicts or result.duplicates or result.uncertain or result.not_undone
-    status = CHECK_FAILED if is_incomplete and not saved.reasons <= {*DATA_LOSS_REASONS} else OK
-    return RestoreOutput(status or (UNDETERMINED if result.stuck_parents else OK), values, summary)
+    status = (
+        CHECK_FAILED if is_incomplete and not plan.saved.reasons <= {*DATA_LOSS_REASONS} else OK
+    )
+    status = status or (UNDETERMINED if result.stuck_parents else OK)
+    return RestoreOutput(status, values, summary, parent_queues=plan.saved.parent_queues)
 
 
 def _restore(
@@ -212,7 +244,9 @@ def _restore(
 
         if not plan.is_empty:
             origin.prepare(conn)
-        result = restore.restore(conn, path, plan.saved, record_progress, **asdict(options))
+        result = restore.restore(
+            conn, path, plan.saved, record_progress, planned=plan, **asdict(options)
+        )
         origin.conclude(conn)
         return result
 

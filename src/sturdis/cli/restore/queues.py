@@ -1,9 +1,8 @@
 """`sturdis restore --queue` and `--all-queues`: restore lost jobs from a backup."""
 
 import dataclasses
-import json
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -11,7 +10,6 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import restore_file as export_reader
 from sturdis.access.bullmq import scripts
-from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore.plan import JobRestorePlan
 from sturdis.access.bullmq.rules import RESTORABLE_DECISIONS
 from sturdis.access.connect.connected_server import ConnectedServer
@@ -31,6 +29,7 @@ from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import times
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.queues import by_loss, earlier_restores, from_stream, pauses
+from sturdis.data.restore.queues.from_file import ExportFileReview
 from sturdis.data.restore.queues.other_databases import OtherDatabaseLoss
 from sturdis.data.restore.queues.outcomes import (
     MAX_ITEMS_SHOWN,
@@ -44,8 +43,7 @@ from sturdis.data.restore.queues.outcomes import (
 from sturdis.data.restore.queues.run import LostJobSource, mark_restored, mark_skipped
 from sturdis.errors import OK, UNDETERMINED, ArchiveError, SturdisError
 from sturdis.model.bullmq import n8n
-from sturdis.model.bullmq.queues import Queue, queue_from_base, queue_to_dict
-from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.bullmq.queues import Queue, queue_to_dict
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
@@ -130,9 +128,7 @@ def recover(
             result = restore_jobs.perform_restore(
                 output, server, path, origin=origin, choices=choices
             )
-            affected = (
-                set[Queue]() if dry_run else _collect_affected_queues(recovery.outcomes, path)
-            )
+            affected = {*(queue.queue for queue in recovery.outcomes), *result.parent_queues}
             is_racing = not dry_run and any(queue.has_lost_counter for queue in recovery.outcomes)
             has_reused_ids = any(queue.added_again for queue in recovery.outcomes)
             if has_reused_ids and not dry_run:
@@ -140,7 +136,7 @@ def recover(
             result = dataclasses.replace(
                 result, status=status, needs_second_pass=is_racing, has_reused_ids=has_reused_ids
             )
-            return result, affected
+            return result, set() if dry_run else affected
         saved = (
             export_reader.read_summary(path) if recovery.outcomes else export_reader.ExportSummary()
         )
@@ -234,24 +230,6 @@ def _check_for_jobs_of_copy(
     output.warning(after_restores.COPY_CAVEAT)
 
 
-def _collect_affected_queues(outcomes: Sequence[QueueRestoreOutcome], path: Path) -> set[Queue]:
-    """Return the restored queues plus any queues that contain their parent jobs."""
-    queues = {outcome.queue for outcome in outcomes}
-    parents = set[tuple[str, int | None]]()
-    for _offset, line in export_reader.iter_queue_lines(path):
-        if isinstance(line, JobLine) and (base := _get_parent_queue_key(line)):
-            parents.add((base, line.db))
-    return queues.union(filter(None, (queue_from_base(to_bytes(base), db) for base, db in parents)))
-
-
-def _get_parent_queue_key(job: JobLine) -> str:
-    key = job.fields.get("parentKey", "")
-    # A job ID may contain colons, so the key alone does not show where the queue's name ends.
-    with suppress(ValueError, KeyError, TypeError):
-        return str(json.loads(job.fields["parent"])["queueKey"]) if key else ""
-    return key.rpartition(":")[0]
-
-
 def _describe_searched_queues(queues: Sequence[Queue], db: int | None) -> str:
     names = ", ".join(queue.base for queue in queues) or "any queue"
     return names if db is None else f"{names} of database {db}"
@@ -300,15 +278,8 @@ def build_origin(
 ) -> restore_jobs.RestoreOrigin:
     """Return the headings, notes and JSON fields that the backup adds to a restore's output."""
     store = request.store
-    paused_queues = [str(outcome.queue) for outcome in found.outcomes if outcome.pause_as]
     pause_notes = [*_iter_pause_notes(found.outcomes, request.options)]
-    closing_notes = [*pause_notes]
-    if paused_queues and server:
-        resume = server.commands.sturdis("queues resume", "--restored")
-        closing_notes.append(
-            f"Paused {units.format_list(paused_queues, MAX_ITEMS_SHOWN)}. "
-            f"To let workers continue, run:\n  {resume}"
-        )
+    closing_notes = [*pause_notes, *(_describe_pauses(found.outcomes, server) if server else ())]
     missing = [*_describe_unwritable_jobs(found, store), *_describe_excluded_losses(left_out)]
     if missing:
         closing_notes.append(
@@ -341,6 +312,46 @@ def build_origin(
         skipped=_count_already_restored(found),
         again=any(outcome.has_repeats for outcome in found.outcomes),
     )
+
+
+def review_export_file(
+    origin: restore_jobs.RestoreOrigin,
+    path: Path,
+    server: ConnectedServer,
+    options: QueueRestoreOptions,
+) -> restore_jobs.RestoreOrigin:
+    """Return an origin that skips the finished jobs of an export, and pauses for the unsure."""
+    is_source = origin.saved is not None and origin.saved.servers == {server.name}
+    review = ExportFileReview(options, is_source=is_source)
+
+    def complete(
+        conn: RedisConnection, plan: JobRestorePlan, origin: restore_jobs.RestoreOrigin
+    ) -> restore_jobs.RestoreOrigin:
+        review.plan_pauses(conn, plan.pauses, plan.saved.in_turn)
+        outcomes = review.outcomes
+        pauses.exempt_n8n(outcomes, options, path)
+        found = SearchResult(outcomes=outcomes, start_ms=0, end_ms=0)
+        pause_notes = [*_iter_pause_notes(outcomes, options)]
+        return dataclasses.replace(
+            origin,
+            values={**origin.values, "may_have_run": _recovery_to_dict(found)["may_have_run"]},
+            notes=[*origin.notes, *_iter_caveats(found), *pause_notes],
+            prepare=partial(pauses.pause_queues, outcomes=outcomes),
+            closing=[*pause_notes, *_describe_pauses(outcomes, server)],
+        )
+
+    return dataclasses.replace(origin, review=review.judge_jobs, complete=complete)
+
+
+def _describe_pauses(
+    outcomes: Sequence[QueueRestoreOutcome], server: ConnectedServer
+) -> Iterator[str]:
+    if paused_queues := [str(outcome.queue) for outcome in outcomes if outcome.pause_as]:
+        resume = server.commands.sturdis("queues resume", "--restored")
+        yield (
+            f"Paused {units.format_list(paused_queues, MAX_ITEMS_SHOWN)}. "
+            f"To let workers continue, run:\n  {resume}"
+        )
 
 
 def describe_outcomes(outcomes: Sequence[QueueRestoreOutcome]) -> Iterator[str]:

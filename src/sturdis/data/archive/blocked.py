@@ -57,7 +57,9 @@ def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
     from sturdis.queues.check.run import open_check_session
 
     with Masters(conn) as masters:
-        names = [queue for queue in queues if _has_parents_or_schedulers(masters, queue)]
+        parts = ("waiting-children", "repeat")
+        counts = {queue: [("ZCARD", queue.key(part)) for part in parts] for queue in queues}
+        names = [queue for queue, sizes in masters.execute_per_queue(counts).items() if any(sizes)]
     if not names:
         return StuckCheckResult()
     queue_keys = {(queue.base, _resolve_db(conn, queue)) for queue in names}
@@ -150,14 +152,6 @@ def _format_job_list(stuck: Sequence[StuckItem], noun: str) -> str:
 
 def _resolve_db(conn: RedisConnection, queue: Queue) -> int:
     return conn.address.db if queue.db is None else queue.db
-
-
-def _has_parents_or_schedulers(masters: Masters, queue: Queue) -> bool:
-    with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
-        sizes = execute_pipeline(
-            conn, [("ZCARD", queue.key(part)) for part in ("waiting-children", "repeat")]
-        )
-    return any(sizes)
 
 
 def _iter_still_stuck(

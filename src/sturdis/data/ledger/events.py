@@ -81,7 +81,7 @@ def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_e
     """Record a change. `is_early` means that it was before the last census began."""
     step = ledger.advance()
     holder = find_holder(ledger, queue, change.id)
-    if holder and _was_taken_before_restore(queue, change, holder):
+    if holder and _was_taken_before_restore(ledger, queue, change, holder):
         ledger.update(queue, "holds_id = 0", "serial = ?", holder.serial)
         holder = None
     if holder is None:
@@ -105,13 +105,16 @@ def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_e
         _insert(ledger, queue, change, is_early=is_early)
 
 
-def _was_taken_before_restore(queue: QueueHistory, change: JobChange, holder: IdHolder) -> bool:
+def _was_taken_before_restore(
+    ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder
+) -> bool:
     """Return whether a new job had an ID throughout a restore, which has then renamed `holder`."""
-    if queue.is_bull or not (holder.restored and change.added):
+    if queue.is_bull or not (holder.restored and change.added and change.may_have_generated_id):
         return False
-    own_add = event_sort_key(queue.census_event if holder.is_initial else "")
+    # An earlier add is the restored job's own, from the export or from a snapshot.
+    census = event_sort_key(queue.census_event) if holder.is_initial else (ledger.start_ms,)
     added, restored, last = map(event_sort_key, (change.added, holder.event, change.event))
-    return own_add < added <= restored < last
+    return census < added <= restored < last
 
 
 def _change_holder(

@@ -97,15 +97,16 @@ class Ledger:
     Args:
         database: An SQLite database with `SCHEMA`.
         file: The file ID for the jobs that turn out to be lost.
+        start_ms: The time of the first census.
     """
 
-    def __init__(self, database: sqlite3.Connection, file: str) -> None:
+    def __init__(self, database: sqlite3.Connection, file: str, start_ms: int = 0) -> None:
         self.database = database
         self.file = file
         self.queues: dict[Queue, QueueHistory] = {}
         self.step = 0
-        self.time_ms = 0
-        """The time up to which changes were recorded."""
+        self.start_ms = self.time_ms = start_ms
+        """The times from which, and up to which, changes were recorded."""
         self.next_jobs = identity.NextJobIndex()
         self.numeric_children: set[str] = set()
         """The numeric IDs that a parent in any queue has waited for."""

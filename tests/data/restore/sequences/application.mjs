@@ -111,6 +111,7 @@ let heldJobs = [];
 async function start(name) {
   const job = await library.fetch(queues[name]).catch(logError);
   if (job?.data?.uid) log('started', { uid: job.data.uid, queue: name, id: job.id, fetched: job.processedOn });
+  else if (job?.data?.scheduler) log('scheduled', { queue: name, id: job.id });
   else if (job && !job.timestamp) log('empty', { queue: name, id: job.id });
   return job;
 }

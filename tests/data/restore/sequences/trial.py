@@ -269,7 +269,9 @@ class Trial:
         facts.counts["restores"] += 1
         paused = application.paused_queues(self.deployment.server, self.library)
         repeats = self._list_runs()
-        at_risk = {job.queue for job in self._survey() if job.uid in repeats and job.is_runnable}
+        repeats.update(event["id"] for event in self.app.events() if event["event"] == "scheduled")
+        runnable = (job for job in self._survey() if job.is_runnable)
+        at_risk = {job.queue for job in runnable if (job.uid or job.id) in repeats}
         facts.counts["pauses"] += len(paused)
         facts.counts["needless pauses"] += len({*paused} - at_risk)
         facts.warnings += ((queue, clock.now_ms()) for queue in paused)

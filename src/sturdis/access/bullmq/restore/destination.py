@@ -1,8 +1,7 @@
 """The destination queue of a restore, and the scripts that write to it."""
 
-import hashlib
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, zip_longest
+from itertools import chain
 from operator import attrgetter
 from typing import Literal
 from weakref import WeakSet
@@ -17,7 +16,6 @@ from sturdis.access.bullmq.export_format import (
     ORPHANED,
     JobLine,
     KeyLine,
-    QueueLine,
     SchedulerLine,
     get_priority,
 )
@@ -30,8 +28,7 @@ from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
-from sturdis.model.replies import Command, ErrorReply, Reply, as_int, as_text, decode_strings
-from sturdis.model.slots import extract_hash_tag
+from sturdis.model.replies import Command, ErrorReply, Reply, as_int, decode_strings
 
 BATCH_SIZE = 60
 """Number of jobs restored per script call. This blocks other clients for about 3 ms."""
@@ -50,11 +47,18 @@ SCRIPT_TIMEOUT_SECONDS = 120.0
 UNKNOWN_LOCK = "sturdis:restored"
 """Stands in for an unknown token, so that the job does not start again while it may still run."""
 
-Action = Literal["head", "tail", "search", "stage", "note"]
-"""How jobs.lua puts jobs into the wait list.
+Action = Literal["head", "search", "stage", "note", "check"]
+"""What jobs.lua does with a batch.
 
-`head` pushes them to the head. `search` and `tail` insert each behind the job that was ahead of it.
-`stage` writes their keys but does not list them yet. `note` only records jobs that need no restore.
+`head` pushes waiting jobs to the head of their list, and `search` inserts each behind the job that
+was ahead of it. `stage` writes their keys but does not list them yet. `note` only records jobs that
+need no restore. `check` writes nothing, and can also give these verdicts:
+
+- `staged`: an interrupted restore has written its keys.
+- `childless`: it waits for children, but its set of children is gone.
+- `renamed`: it exists as ID-TIMESTAMP.
+- `unmarked`: the server knows its file, but has no record of its removal.
+- `unscored STAMP LOCKED COMPLETED`: its hash exists, but it is in no sorted set.
 """
 
 _METADATA_PARTS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
@@ -62,18 +66,9 @@ _METADATA_PARTS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
 _PARTS = EXTRA_KEY_SUFFIXES | _METADATA_PARTS
 _get_parts = attrgetter(*_PARTS)
 
-_JOBS_SHA = hashlib.sha1(scripts.SCRIPTS["restore"], usedforsecurity=False).hexdigest()
-
 _LINKS_WITHOUT_MSGPACK: WeakSet[RedisConnection] = WeakSet()
 
 _KEYS_BY_STATE = {**dict.fromkeys(LIST_STATES, "wait"), ORPHANED: ""}
-
-_SIMPLIFIED_VERDICTS = {
-    "childless": "present",
-    "renamed": "present",
-    "unmarked": "before",
-    "unscored": "present",
-}
 
 
 class RestoreEntry(Struct, frozen=True):
@@ -192,6 +187,11 @@ class DestinationQueue(Struct, frozen=True):
     """The value to which the ID counter has been raised. No job is written once it is lower."""
 
     @property
+    def link(self) -> tuple[RedisConnection, int | None]:
+        """The connection and the database. Queues that share both can share a pipeline."""
+        return self.conn, self.queue.db
+
+    @property
     def batch_bytes(self) -> int:
         """The size of a batch of jobs that fits into the server's free memory.
 
@@ -211,9 +211,10 @@ class DestinationQueue(Struct, frozen=True):
             self.conn.override_timeout(SCRIPT_TIMEOUT_SECONDS),
         ):
             reply = scripts.run(self.conn, name, self.queue, self.release, *arguments)
-        return self._require_success(reply)
+        return self.require_success(reply)
 
-    def _require_success(self, reply: Reply) -> Reply:
+    def require_success(self, reply: Reply) -> Reply:
+        """Return a script's reply, unless it is an error."""
         if isinstance(reply, ErrorReply):
             error = scripts.script_rejected_error(
                 self.conn, f"restore jobs into {self.queue}", self.queue, reply
@@ -231,91 +232,26 @@ class DestinationQueue(Struct, frozen=True):
 
     def get_wait_list_key(self) -> str:
         """Return the key that waiting jobs belong in."""
-        return self._run_jobs("check", ())[0]
+        return decode_strings(self.run("restore", *self.build_arguments("check", ())))[0]
 
-    def check(self, entries: Sequence[RestoreEntry]) -> Sequence[str]:
-        """Return the verdict that `write` would give each job, or "staged". Writes nothing."""
-        arguments = chain(*((*entry.build_identity_args(), b"", b"-1") for entry in entries))
-        verdicts = (reply.partition(" ")[0] for reply in self._run_jobs("check", arguments)[1:])
-        return [_SIMPLIFIED_VERDICTS.get(verdict, verdict) for verdict in verdicts]
-
-    def inspect(self, entries: Sequence[RestoreEntry]) -> Sequence[str]:
-        """Return verdicts like `check`, plus these more detailed ones.
-
-        - `childless`: it waits for children, but its set of children is gone.
-        - `duplicate`: another job has its deduplication id.
-        - `renamed`: it exists as ID-TIMESTAMP.
-        - `unmarked`: the server knows its file, but has no record of its removal.
-        - `unscored STAMP LOCKED COMPLETED`: its hash exists, but it is in no sorted set.
-        """
-        results = self._run_batches("check", entries, CHECK_BATCH_SIZE)
-        return [verdict for _batch, verdicts in results for verdict in verdicts]
-
-    def write(self, action: Action, entries: Sequence[RestoreEntry]) -> Sequence[str]:
-        """Restore jobs and return a `Verdict` for each, such as "back" or "present"."""
-        return self._run_batch(action, entries)
-
-    def _run_batch(self, action: str, entries: Sequence[RestoreEntry]) -> Sequence[str]:
-        if not (reply := self._run_jobs(action, self._build_arguments(action, entries))):
+    def run_batch(self, action: Action, entries: Sequence[RestoreEntry]) -> Sequence[str]:
+        """Run jobs.lua, and return a `Verdict` for each job, such as "back" or "present"."""
+        if not (reply := self.run("restore", *self.build_arguments(action, entries))):
             _LINKS_WITHOUT_MSGPACK.add(self.conn)
-            reply = self._run_jobs(action, self._build_arguments(action, entries))
-        return reply[1:]
+            reply = self.run("restore", *self.build_arguments(action, entries))
+        return decode_strings(reply)[1:]
 
-    def write_batches(
-        self, action: Action, entries: Iterable[RestoreEntry], batch_size: int
-    ) -> Iterator[tuple[Sequence[RestoreEntry], Sequence[str]]]:
-        """Restore jobs in order, yielding each batch with a `Verdict` per job."""
-        for group in batch_entries(entries, batch_size * self.pipeline_depth, self.batch_bytes):
-            # These jobs may have marks from an earlier restore, which cannot order a pipeline.
-            if self.again or any(entry.stamp for entry in group):
-                for batch in batch_entries(group, batch_size):
-                    yield batch, self.write(action, batch)
-            else:
-                yield from self._run_batches(action, group, batch_size)
+    def build_arguments(
+        self, action: Action, entries: Sequence[RestoreEntry], required_mark: bytes = b""
+    ) -> Command:
+        """Return the arguments of jobs.lua for a batch."""
+        header = action, clock.now_ms(), int(self.again), self.last_id, required_mark
+        return *header, *self._encode_jobs(action, entries)
 
-    def _run_batches(
-        self, action: str, entries: Sequence[RestoreEntry], size: int
-    ) -> Iterator[tuple[Sequence[RestoreEntry], Sequence[str]]]:
-        """Run jobs.lua in a pipeline. Batches that it did not run are then sent one by one."""
-        pending = [entries[start : start + size] for start in range(0, len(entries), size)]
-        replies = self._send_pipeline(action, pending) if pending[1:] else ()
-        for batch, reply in zip_longest(pending, replies):
-            if reply is None or _is_unsupported(reply):
-                yield batch, self._run_batch(action, batch)
-            else:
-                yield batch, decode_strings(self._require_success(reply))[1:]
-
-    def _send_pipeline(
-        self, action: str, pending: Sequence[Sequence[RestoreEntry]]
-    ) -> Sequence[Reply]:
-        """Pipeline the batches, preventing runnable jobs from overtaking a rejected batch."""
-        queue = self.queue
-        # See `scripts.run` for an explanation of these keys.
-        keys = (
-            (queue.key("meta"), queue.key("sturdis:spare")) if extract_hash_tag(queue.base) else ()
-        )
-        script = ("EVALSHA", _JOBS_SHA, len(keys), *keys, queue.key(""), self.release)
-        commands: list[Command] = []
-        required_mark = b""
-        for batch in pending:
-            header = self._build_header(action, required_mark)
-            commands.append((*script, *header, *self._build_arguments(action, batch)))
-            if action in ("head", "tail", "search"):
-                marks = (entry.mark for entry in reversed(batch))
-                required_mark = next(filter(None, marks), required_mark)
-        with (
-            keyspace.using_database(self.conn, queue.db),
-            self.conn.override_timeout(SCRIPT_TIMEOUT_SECONDS),
-        ):
-            return self.conn.call_all(commands)
-
-    def _build_header(self, action: str, required_mark: bytes = b"") -> Command:
-        return action, clock.now_ms(), int(self.again), self.last_id, required_mark
-
-    def _build_arguments(
-        self, action: str, entries: Sequence[RestoreEntry]
+    def _encode_jobs(
+        self, action: Action, entries: Sequence[RestoreEntry]
     ) -> list[bytes | int | str]:
-        if self.conn not in _LINKS_WITHOUT_MSGPACK:
+        if entries and self.conn not in _LINKS_WITHOUT_MSGPACK:
             packed = _pack_plain_jobs(entries, with_content=action != "check")
             # Unpacking makes another copy in the server's memory.
             if packed and 2 * len(packed) <= self.batch_bytes:
@@ -330,39 +266,13 @@ class DestinationQueue(Struct, frozen=True):
                 arguments += entry.build_content_args()
         return arguments
 
-    def _run_jobs(self, action: str, arguments: Iterable[str | bytes | int]) -> Sequence[str]:
-        return decode_strings(self.run("restore", *self._build_header(action), *arguments))
-
-    def write_settings(self, last_id: int, last_priority: int, line: QueueLine | None) -> bool:
-        """Raise the queue's counters, and add its missing settings.
-
-        Return True if the queue was saved as paused but was resumed later, and so is not paused.
-        """
-        return self._run_settings_script("settings", last_id, last_priority, line) == 1
-
-    def check_missing_settings(
-        self, last_id: int, last_priority: int, line: QueueLine | None
-    ) -> str:
-        """Return what `write_settings` would restore: "pause", "settings", or "" for nothing."""
-        return as_text(self._run_settings_script("plan settings", last_id, last_priority, line))
-
-    def _run_settings_script(
-        self, action: str, last_id: int, priority: int, line: QueueLine | None
-    ) -> Reply:
-        pause = ""
-        if line is not None and line.is_paused:
-            pause = "lost" if line.must_pause else "saved"
-        numbers = (last_id, priority, pause)
-        settings = _flatten_pairs(line.settings.items()) if line else []
-        return self.run("restore_queue", action, *numbers, *settings)
-
     def write_schedulers(self, lines: Sequence[SchedulerLine]) -> int:
         """Add any missing schedulers and return the number added."""
         arguments: list[str | bytes | int] = []
         for line in lines:
             arguments += [to_bytes(line.id), line.next, 2 * len(line.fields)]
-            arguments += _flatten_pairs(line.fields.items())
-        return as_int(self.run("restore_queue", self._format_action("schedulers"), *arguments))
+            arguments += flatten_pairs(line.fields.items())
+        return as_int(self.run("restore_queue", self.format_action("schedulers"), *arguments))
 
     def find_superseded_jobs(
         self, lines: Sequence[SchedulerLine], saved_jobs: NextJobIndex | None = None
@@ -399,7 +309,7 @@ class DestinationQueue(Struct, frozen=True):
             if ttl_ms:
                 arguments += [suffix, layout.classify(suffix).type or "", ttl_ms]
                 arguments += [len(line.values), *map(to_bytes, line.values)]
-        return as_int(self.run("restore_queue", self._format_action("keys"), *arguments))
+        return as_int(self.run("restore_queue", self.format_action("keys"), *arguments))
 
     def repair_references(
         self, action: Literal["unlist", "link"], jobs: Sequence[Sequence[bytes]]
@@ -412,22 +322,15 @@ class DestinationQueue(Struct, frozen=True):
         verdicts: list[str] = []
         while remaining := jobs[len(verdicts) :]:
             verdicts += decode_strings(
-                self.run("restore_remnants", self._format_action(action), *chain(*remaining))
+                self.run("restore_remnants", self.format_action(action), *chain(*remaining))
             )
         return verdicts
 
-    def _format_action(self, name: str) -> str:
+    def format_action(self, name: str) -> str:
+        """Return a script's action, which is a dry run for a plan."""
         return f"plan {name}" if self.is_plan else name
 
 
-def _is_unsupported(reply: Reply) -> bool:
-    """Return whether a script did not start, for a reason that `scripts.run` works around."""
-    if not isinstance(reply, ErrorReply):
-        return False
-    return bool(
-        reply.is_command_unavailable or reply.requires_key or reply.text.startswith("NOSCRIPT")
-    )
-
-
-def _flatten_pairs(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
+def flatten_pairs(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
+    """Return a hash's fields and values as script arguments."""
     return [*map(to_bytes, chain.from_iterable(pairs))]

@@ -6,9 +6,10 @@ The verdicts are kept in a table on disk, from which the plan is counted and the
 import re
 import sqlite3
 from array import array
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import compress, groupby
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
@@ -33,8 +34,8 @@ from sturdis.access.bullmq.restore.destination import (
     CHECK_BATCH_SIZE,
     DestinationQueue,
     RestoreEntry,
-    batch_entries,
 )
+from sturdis.access.bullmq.restore.pipelines import Batch, run_batches
 from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.redis import keyspace
@@ -60,6 +61,9 @@ Verdict = Literal[
 
 OffsetLines = Iterable[tuple[int, QueueRecord]]
 """Lines of a file with their offsets, as from `restore_file.iter_queue_lines`."""
+
+Review = Callable[["JobComparison"], None]
+"""Changes the verdicts of missing jobs, after the server has been asked about all of them."""
 
 _FAILURE_OPTION_PATTERN = re.compile(r'"(fpof|cpof|idof|rdof)":true')
 
@@ -98,12 +102,12 @@ def compare_with_server(
     path: Path,
     saved: ExportSummary,
     targets: Mapping[Queue, DestinationQueue],
-    schema: str = "",
     *,
     lines: OffsetLines | None = None,
     with_missing: bool = True,
+    review: Review | None = None,
 ) -> Iterator["JobComparison"]:
-    """Compare a file's jobs with the server. `schema` defines any extra database tables.
+    """Compare a file's jobs with the server.
 
     `lines` limits the comparison to those lines. Without `with_missing`, the table omits the jobs
     that the server has no trace of, which is faster but only good for reading the verdicts.
@@ -112,11 +116,11 @@ def compare_with_server(
         TargetError: `target.not_allowed` if the server rejects a command.
         OutputError: `output.file` if there is not enough disk space for the table.
     """
-    with temporary_database(_SCHEMA + schema) as database, restore_file.open_export(path) as file:
+    with temporary_database(_SCHEMA) as database, restore_file.open_export(path) as file:
         comparison = JobComparison(
             database=database, file=file, path=path, saved=saved, targets=targets
         )
-        comparison.populate(lines, with_missing=with_missing)
+        comparison.populate(lines, review, with_missing=with_missing)
         yield comparison
 
 
@@ -214,23 +218,27 @@ class JobComparison:
             job, saved.id, stamp, has_not_run=bool(is_doubted), is_running=state == RUNNING
         )
 
-    def populate(self, lines: OffsetLines | None = None, *, with_missing: bool = True) -> None:
+    def populate(
+        self, lines: OffsetLines | None, review: Review | None, *, with_missing: bool
+    ) -> None:
         """Compare all jobs with the server, and fill the table with their verdicts.
 
         Lists are read last, so a job that was in a list is either found there or has run by then.
         """
         numbers = {queue: number for number, queue in enumerate(self.queues)}
         jobs = self._iter_jobs(restore_file.iter_queue_lines(self.path) if lines is None else lines)
-        for queue, group in groupby(jobs, key=lambda pair: get_line_queue(pair[1])):
-            self._inspect(numbers[queue], group, with_missing=with_missing)
-        for number, destination in enumerate(self.targets.values()):
-            if any(self.select_rows("1", "queue = ? LIMIT 1", number)):
-                self._find_orphaned_jobs(
-                    number, are_lists_whole=self._walk_lists(number, destination)
-                )
-                self._classify_missing_jobs(number, destination)
-                if with_missing:
-                    self._find_reserved_ids(number, destination)
+        self._inspect(jobs, numbers, with_missing=with_missing)
+        compared = [number for (number,) in self.select_rows("DISTINCT queue", "1")]
+        listed = self._find_queues_with_lists(compared)
+        for number in compared:
+            destination = self.targets[self.queues[number]]
+            are_lists_whole = number not in listed or self._walk_lists(number, destination)
+            self._find_orphaned_jobs(number, are_lists_whole=are_lists_whole)
+            self._classify_missing_jobs(number, destination)
+            if with_missing:
+                self._find_reserved_ids(number, destination)
+        if review:
+            review(self)
         self._find_spent_jobs()
         self._resolve_duplicate_ids()
         self._find_results()
@@ -296,37 +304,54 @@ class JobComparison:
                 self._non_job_offsets.append(offset)
 
     def _inspect(
-        self, number: int, jobs: Iterable[tuple[int, JobLine]], *, with_missing: bool
+        self,
+        jobs: Iterable[tuple[int, JobLine]],
+        numbers: Mapping[Queue, int],
+        *,
+        with_missing: bool,
     ) -> None:
-        queue = self.queues[number]
-        offsets = list[int]()
-        destination = self.targets[queue]
+        positions = deque[tuple[int, int]]()
 
-        def entries() -> Iterator[RestoreEntry]:
-            for offset, job in jobs:
-                offsets.append(offset)
+        def iter_entries(
+            number: int, group: Iterable[tuple[int, JobLine]]
+        ) -> Iterator[RestoreEntry]:
+            for offset, job in group:
+                positions.append((number, offset))
                 yield RestoreEntry(job, job.id)
 
-        batch_size = CHECK_BATCH_SIZE * destination.pipeline_depth
-        for batch in batch_entries(entries(), batch_size, destination.batch_bytes):
-            replies = [*destination.inspect(batch)]
-            if renamed := [index for index, reply in enumerate(replies) if reply == "renamed"]:
-                for index in renamed:
-                    job = batch[index].line
-                    batch[index] = RestoreEntry(
-                        replace(job, id=Conflict.from_job(job).new_id), job.id
-                    )
-                for index, reply in zip(
-                    renamed, destination.inspect([batch[index] for index in renamed]), strict=True
-                ):
-                    replies[index] = reply
+        groups = (
+            (self.targets[queue], iter_entries(numbers[queue], group))
+            for queue, group in groupby(jobs, key=lambda pair: get_line_queue(pair[1]))
+        )
+        for batch, verdicts in run_batches("check", groups, CHECK_BATCH_SIZE):
+            checked = _check_renamed_jobs(batch, verdicts)
+            taken = [positions.popleft() for _entry in batch.entries]
             rows = [
-                self._build_row(number, offset, entry, reply)
-                for offset, entry, reply in zip(offsets, batch, replies, strict=True)
+                self._build_row(*position, entry, reply)
+                for (entry, reply), position in zip(checked, taken, strict=True)
                 if with_missing or reply != "back"
             ]
             self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 15}NULL, NULL)", rows)  # noqa: S608
-            offsets.clear()
+
+    def _find_queues_with_lists(self, numbers: Iterable[int]) -> set[int]:
+        """Return the queues in which any list exists. A single command sees all at one moment."""
+        listed: set[int] = set()
+        targets = ((number, self.targets[self.queues[number]]) for number in numbers)
+        for (conn, db), pairs in groupby(targets, key=lambda pair: pair[1].link):
+            reads = {number: ("EXISTS", *map(to.queue.key, _LISTS)) for number, to in pairs}
+            with keyspace.using_database(conn, db):
+                counts = execute_pipeline(conn, reads.values())
+            listed.update(compress(reads, counts))
+        return listed
+
+    @property
+    def is_simply_missing(self) -> bool:
+        """Whether all jobs are missing without a trace, and none belongs to a flow.
+
+        Only a new job can then change a verdict in a way that jobs.lua does not handle.
+        """
+        is_special = "verdict != 'back' OR list NOT NULL OR is_parent OR is_child OR is_doubted"
+        return not any(self.select_rows("1", f"{is_special} LIMIT 1"))
 
     def _build_row(
         self, number: int, offset: int, entry: RestoreEntry, reply: str
@@ -455,6 +480,27 @@ class JobComparison:
         self.update("verdict = 'present'", f"{is_candidate} AND EXISTS ({same_job})")
         other_job = f"{earlier_query} AND other.verdict = 'back'"
         self.update("verdict = 'conflict'", f"verdict = 'back' AND EXISTS ({other_job})")
+
+
+def _check_renamed_jobs(
+    batch: Batch, verdicts: Sequence[str]
+) -> Iterable[tuple[RestoreEntry, str]]:
+    """Pair jobs with their verdicts. A renamed job is checked again under its new ID."""
+    pairs = [*zip(batch.entries, verdicts, strict=True)]
+    if "renamed" in verdicts:
+        jobs = {
+            index: entry.line
+            for index, (entry, verdict) in enumerate(pairs)
+            if verdict == "renamed"
+        }
+        entries = [
+            RestoreEntry(replace(job, id=Conflict.from_job(job).new_id), job.id)
+            for job in jobs.values()
+        ]
+        replies = batch.to.run_batch("check", entries)
+        for index, entry, reply in zip(jobs, entries, replies, strict=True):
+            pairs[index] = entry, reply
+    return pairs
 
 
 def _waits_for_saved_children(job: JobLine) -> bool:

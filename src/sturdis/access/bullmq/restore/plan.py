@@ -7,9 +7,9 @@ Each saved job has a verdict in the `JobComparison`. A conflict is a saved job w
 another job on the server.
 """
 
-import json
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from itertools import groupby, islice
 from pathlib import Path
 from typing import TypeVar
@@ -19,10 +19,10 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_format import (
     FULL_EXPORT_REASON,
-    JobLine,
     KeyLine,
     QueueRecord,
     SchedulerLine,
+    get_parent_base,
 )
 from sturdis.access.bullmq.restore.conflicts import (
     Conflict,
@@ -43,6 +43,7 @@ from sturdis.access.bullmq.restore.job_comparison import (
     JobComparison,
     compare_with_server,
 )
+from sturdis.access.bullmq.restore.settings import SettingsResult, restore_settings
 from sturdis.access.bullmq.restore.targets import JobRestoreOptions, resolve_destinations
 from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
 from sturdis.access.redis.client import RedisConnection
@@ -103,6 +104,9 @@ class JobRestorePlan(Struct):
     pauses: list[Queue] = field(default_factory=list)
     """Queues that will be paused again."""
     failed_children: list[FailedChild] = field(default_factory=list)
+    comparison: JobComparison | None = None
+    """The comparison, if it stays valid for as long as the queues have the same `counters`."""
+    counters: Mapping[Queue, int] = field(default_factory=dict)
 
     @property
     def is_empty(self) -> bool:
@@ -118,35 +122,49 @@ class JobRestorePlan(Struct):
         return [conflict for conflict in self.conflicts if conflict not in renamed]
 
 
+@contextmanager
 def plan_restore(
     conn: RedisConnection, path: Path, saved: ExportSummary, options: JobRestoreOptions
-) -> JobRestorePlan:
-    """Plan `run.restore` without making changes. Raises the same errors as a real run."""
-    with Masters(conn) as masters:
-        destinations = resolve_destinations(masters, saved, options)
-        dry_targets = {
-            queue: replace(destination, is_plan=True) for queue, destination in destinations.items()
-        }
-        with compare_with_server(path, saved, dry_targets) as comparison:
-            restore_plan = build_job_plan(comparison, options)
-            restore_plan.parents_gone_on = link_children(comparison)
-            restore_plan.failed_children = find_failed_children(
-                comparison, restore_plan.parents_gone_on
+) -> Iterator[JobRestorePlan]:
+    """Plan `run.restore` without making changes. Raises the same errors as a real run.
+
+    Within the block, a restore can reuse the plan's comparison. `conn` is no longer needed there.
+    """
+    with ExitStack() as stack:
+        with Masters(conn) as masters:
+            destinations = resolve_destinations(masters, saved, options)
+            targets = {queue: replace(to, is_plan=True) for queue, to in destinations.items()}
+            settings = restore_settings(targets, saved)
+            comparison = stack.enter_context(
+                compare_with_server(path, saved, targets, review=options.review)
             )
-            for destination, schedulers in iter_line_batches(comparison, SchedulerLine):
-                restore_plan.schedulers += destination.write_schedulers(schedulers)
-            incomplete_queues = {
-                destination.queue
-                for destination, keys in iter_restorable_keys(comparison, restore_plan)
-                if destination.write_keys(keys)
-            }
-        for queue, destination in dry_targets.items():
-            counters = saved.last_ids[queue], saved.last_priorities[queue]
-            missing = destination.check_missing_settings(*counters, saved.settings.get(queue))
-            if missing == "pause":
-                restore_plan.pauses.append(destination.queue)
-            if (missing and queue in saved.settings) or destination.queue in incomplete_queues:
-                restore_plan.settings.append(destination.queue)
+            restore_plan = _complete_plan(comparison, options, settings)
+        yield restore_plan
+
+
+def _complete_plan(
+    comparison: JobComparison, options: JobRestoreOptions, settings: Mapping[Queue, SettingsResult]
+) -> JobRestorePlan:
+    """Return the plan for the jobs, with the schedulers, keys and settings."""
+    restore_plan = build_job_plan(comparison, options)
+    restore_plan.parents_gone_on = link_children(comparison)
+    restore_plan.failed_children = find_failed_children(comparison, restore_plan.parents_gone_on)
+    for destination, schedulers in iter_line_batches(comparison, SchedulerLine):
+        restore_plan.schedulers += destination.write_schedulers(schedulers)
+    incomplete_queues = {
+        destination.queue
+        for destination, keys in iter_restorable_keys(comparison, restore_plan)
+        if destination.write_keys(keys)
+    }
+    for queue, destination in comparison.targets.items():
+        if settings[queue].pauses:
+            restore_plan.pauses.append(destination.queue)
+        lacks_settings = settings[queue].was_incomplete and queue in comparison.saved.settings
+        if lacks_settings or destination.queue in incomplete_queues:
+            restore_plan.settings.append(destination.queue)
+    if comparison.is_simply_missing:
+        restore_plan.comparison = comparison
+        restore_plan.counters = {queue: result.counter for queue, result in settings.items()}
     return restore_plan
 
 
@@ -233,7 +251,9 @@ def link_children(survey: JobComparison) -> list[str]:
     )
     parents = {get_job_key(survey.read_entry(offset).line) for offset in restored_offsets}
     missing_parents: dict[str, None] = {}
-    for number, (queue, destination) in enumerate(survey.targets.items()):
+    for (number,) in [*survey.select_rows("DISTINCT queue", "is_child")]:
+        queue = survey.queues[number]
+        destination = survey.targets[queue]
         offsets = survey.select_offsets(
             f"queue = ? AND is_child AND {RESTORABLE_CONDITION}", number
         )
@@ -278,15 +298,7 @@ def _build_link_args(child: RestoreEntry) -> list[bytes]:
     """Build the remnants.lua arguments that link a child to its parent."""
     job = child.line
     values = job.id, child.saved_id, job.fields["timestamp"], job.fields["parentKey"]
-    return [*map(to_bytes, (*values, _parent_base(job)))]
-
-
-def _parent_base(job: JobLine) -> str:
-    """Return the key prefix of the parent's queue; the parent's id may have colons."""
-    try:
-        return f"{json.loads(job.fields['parent'])['queueKey']}:"
-    except (KeyError, TypeError, ValueError):
-        return job.fields["parentKey"].rpartition(":")[0] + ":"
+    return [*map(to_bytes, (*values, get_parent_base(job)))]
 
 
 def iter_line_batches(

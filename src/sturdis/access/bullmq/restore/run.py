@@ -2,7 +2,9 @@
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from itertools import groupby, islice
+from operator import itemgetter
 from pathlib import Path
 
 from msgspec import Struct, field
@@ -31,6 +33,8 @@ from sturdis.access.bullmq.restore.job_comparison import (
     OffsetLines,
     compare_with_server,
 )
+from sturdis.access.bullmq.restore.pipelines import run_batches
+from sturdis.access.bullmq.restore.settings import restore_settings
 from sturdis.access.bullmq.restore.targets import JobRestoreOptions
 from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue, iter_queue_lines
 from sturdis.access.redis import keyspace
@@ -99,6 +103,7 @@ def restore(
     on_progress: Callable[[int], None],
     *,
     batch: int = BATCH_SIZE,
+    planned: plan.JobRestorePlan | None = None,
 ) -> JobRestoreResult:
     """Restore a file without overwriting existing data on the server.
 
@@ -112,33 +117,34 @@ def restore(
         options: The restore options.
         on_progress: Called after each batch with the number of jobs restored.
         batch: The maximum number of jobs per batch.
+        planned: The plan for the same file and options, which can save a second comparison.
 
     Raises:
         TargetError: `target.not_allowed` if the server rejects a command.
     """
-    paused = []
-    not_paused = []
     # Do this first, so that producers cannot reuse a restored job's ID.
-    for queue, destination in targets.items():
-        counters = saved.last_ids[queue], saved.last_priorities[queue]
-        settings = saved.settings.get(queue)
-        if (
-            settings
-            and settings.is_paused
-            and destination.check_missing_settings(*counters, settings) == "pause"
-        ):
-            paused.append(destination.queue)
-        if destination.write_settings(*counters, settings):
-            not_paused.append(destination.queue)
+    settings = restore_settings(targets, saved)
     targets = {queue: replace(to, last_id=saved.last_ids[queue]) for queue, to in targets.items()}
     written = Counter[str]()
     lines: OffsetLines = iter_queue_lines(path)
     if options.after_restart and all(state in FINISHED_STATES for _queue, state in saved.jobs):
         lines = _write_history(lines, targets, written, on_progress)
-    with compare_with_server(path, saved, targets, wait_list.SCHEMA, lines=lines) as comparison:
-        run = _JobRestorer(comparison, plan.build_job_plan(comparison, options), on_progress, batch)
-        run.result.not_paused = not_paused
-        run.result.paused = paused
+    with ExitStack() as stack:
+        counters = {queue: result.counter for queue, result in settings.items()}
+        if planned and planned.comparison and planned.counters == counters:
+            comparison = planned.comparison
+            comparison.targets = targets
+        else:
+            comparison = stack.enter_context(
+                compare_with_server(path, saved, targets, lines=lines, review=options.review)
+            )
+            planned = plan.build_job_plan(comparison, options)
+        comparison.database.executescript(wait_list.SCHEMA)
+        run = _JobRestorer(comparison, planned, on_progress, batch)
+        run.result.not_paused = [
+            targets[name].queue for name in targets if settings[name].was_resumed
+        ]
+        run.result.paused = [targets[name].queue for name in targets if settings[name].pauses]
         run.result.by_state = written
         run.result.back = written.total()
         if options.after_restart:
@@ -174,8 +180,8 @@ def _write_history(
         if target is None:
             yield from group
             continue
-        for batch, verdicts in target.write_batches("search", iter_entries(group), BATCH_SIZE):
-            for entry, verdict in zip(batch, verdicts, strict=True):
+        for batch, verdicts in run_batches("search", [(target, iter_entries(group))], BATCH_SIZE):
+            for entry, verdict in zip(batch.entries, verdicts, strict=True):
                 offset = offsets.popleft()
                 if verdict == "back":
                     written[entry.line.state] += 1
@@ -220,7 +226,8 @@ class _JobRestorer:
         result.failed_children = plan.find_failed_children(comparison, result.parents_gone_on)
         # Children are saved first. A waiting parent enters its list with the other jobs.
         self._write(f"{unfinished} AND is_parent AND {_IN_LIST_CONDITION}", "stage")
-        self._write(f"{unfinished} AND is_parent AND NOT {_IN_LIST_CONDITION} ORDER BY offset DESC")
+        other_parents = f"{unfinished} AND is_parent AND NOT {_IN_LIST_CONDITION}"
+        self._write(f"{other_parents} ORDER BY offset DESC", is_flow=True)
         self._write(f"{unfinished} AND NOT is_parent AND state = '{RUNNING}' ORDER BY offset")
         self._write_lists(f"{unfinished} AND {_IN_LIST_CONDITION}")
         self._write(
@@ -248,20 +255,28 @@ class _JobRestorer:
 
     def _remove_dangling_ids(self) -> None:
         """Remove the IDs of deleted jobs from lists, starting at the tail."""
-        for number, destination in enumerate(self._targets.values()):
-            dangling = "queue = ? AND verdict = 'back' AND list IS NOT NULL ORDER BY position DESC"
-            rows = self._comparison.select_rows("id, CAST(list AS BLOB)", dangling, number)
-            while batch := [*islice(rows, self._batch_size)]:
+        dangling = "verdict = 'back' AND list IS NOT NULL ORDER BY queue, position DESC"
+        rows = self._comparison.select_rows("queue, id, CAST(list AS BLOB)", dangling)
+        for number, group in groupby(rows, key=itemgetter(0)):
+            destination = self._targets[self._comparison.queues[number]]
+            while batch := [row[1:] for row in islice(group, self._batch_size)]:
                 destination.repair_references("unlist", batch)
 
     def _write_lists(self, condition: str) -> None:
+        short_lists = self._write_long_lists(condition)
+        for batch, verdicts in run_batches("search", short_lists, self._batch_size):
+            self._report_progress(batch.entries, verdicts)
+
+    def _write_long_lists(
+        self, condition: str
+    ) -> Iterator[tuple[DestinationQueue, Sequence[RestoreEntry]]]:
+        """Write each queue's waiting jobs, but yield those that can share a round trip."""
         comparison = self._comparison
-        for number, (queue, destination) in enumerate(self._targets.items()):
+        numbers = [number for (number,) in comparison.select_rows("DISTINCT queue", condition)]
+        for number in sorted(numbers):
+            queue = comparison.queues[number]
+            destination = self._targets[queue]
             self._record_list(number, f"queue = {number} AND {condition}")
-            has_priorities = queue in comparison.saved.in_turn and destination.release in (
-                version_detection.LEGACY_BULL_VERSION,
-                3,
-            )
             lists = wait_list.WaitListRestorer(
                 database=comparison.database,
                 to=destination,
@@ -269,7 +284,15 @@ class _JobRestorer:
                 on_progress=self._report_progress,
                 batch=self._batch_size,
             )
-            lists.restore(number, may_merge=not has_priorities)
+            lists.select_queue(number)
+            if numbers[1:] and (entries := lists.read_front_batch()):
+                yield destination, entries
+                continue
+            has_priorities = queue in comparison.saved.in_turn and destination.release in (
+                version_detection.LEGACY_BULL_VERSION,
+                3,
+            )
+            lists.restore(may_merge=not has_priorities)
 
     def _record_list(self, number: int, condition: str) -> None:
         comparison = self._comparison
@@ -284,14 +307,15 @@ class _JobRestorer:
             ((total,),) = comparison.select_rows("count(*)", condition)
             self.result.in_use += total - wait_list.record_unchanged(comparison.database, condition)
 
-    def _write(self, condition: str, action: Action = "search") -> None:
+    def _write(self, condition: str, action: Action = "search", *, is_flow: bool = False) -> None:
+        """Write the jobs that match. With `is_flow`, no queue's batch overtakes a rejected one."""
         entries = (entry for _offset, entry in self._comparison.read_entries(condition))
-        for queue, group in groupby(entries, key=lambda entry: get_line_queue(entry.line)):
-            for batch, verdicts in self._targets[queue].write_batches(
-                action, group, self._batch_size
-            ):
+        by_queue = groupby(entries, key=lambda entry: get_line_queue(entry.line))
+        groups = ((self._targets[queue], group) for queue, group in by_queue)
+        for pipelined in ([group] for group in groups) if is_flow else [groups]:
+            for batch, verdicts in run_batches(action, pipelined, self._batch_size):
                 if action == "search":  # the other actions put no job into its state
-                    self._report_progress(batch, verdicts)
+                    self._report_progress(batch.entries, verdicts)
 
     def _report_progress(self, entries: Sequence[RestoreEntry], verdicts: Sequence[str]) -> None:
         for entry, verdict in zip(entries, verdicts, strict=True):

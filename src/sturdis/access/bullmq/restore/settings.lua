@@ -1,5 +1,5 @@
 -- Restores a queue's settings, schedulers and other keys. Existing values are not overwritten.
--- Returns how many schedulers or keys were written; for `settings`, 1 if a pause was left out.
+-- Returns how many schedulers or keys were written; for `settings`, a `SettingsResult`.
 local function raise(counter, value)
   local reached = redis.pcall("GET", base .. counter)
   local is_lower = type(reached) ~= "table" and tonumber(value) > (tonumber(reached or 0) or 0)
@@ -21,6 +21,7 @@ end
 
 -- ARGV: the last id, the last priority counter, its pause (`saved`, `lost` or none), then the fields of `meta`.
 if action == "settings" then
+  local counter = tonumber(redis.pcall("GET", base .. "id") or 0) or 0
   local is_recreated = raise("id", take()) or call("EXISTS", base .. "id") == 0
   raise("pc", take())
   local pause = take()
@@ -44,8 +45,7 @@ if action == "settings" then
       end
     end
   end
-  if is_plan then return pauses and "pause" or #writes > 0 and "settings" or "" end
-  return finish(was_paused and not pauses and 1 or 0)
+  return finish({#writes, pauses and 1 or 0, was_paused and not pauses and 1 or 0, counter})
 end
 
 -- ARGV for each scheduler: its ID, its next run time, and its hash as a length-prefixed list.

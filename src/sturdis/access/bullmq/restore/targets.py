@@ -1,15 +1,19 @@
 """Chooses the destination and the BullMQ version for each queue of a file."""
 
+from collections import deque
+
 from msgspec import Struct
 
 from sturdis.access.bullmq import history, queues, version_detection
 from sturdis.access.bullmq.restore.destination import DestinationQueue
+from sturdis.access.bullmq.restore.job_comparison import Review
+from sturdis.access.bullmq.restore.pipelines import ScriptCall, run_scripts
 from sturdis.access.bullmq.restore_file import ExportSummary
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import UsageError
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 
 
 class JobRestoreOptions(Struct, frozen=True):
@@ -25,6 +29,7 @@ class JobRestoreOptions(Struct, frozen=True):
     """Restore only the queues from this database."""
     after_restart: bool = False
     """The jobs were just lost in a restart, so workers may still be running the active ones."""
+    review: Review | None = None
 
 
 def map_destinations(
@@ -71,32 +76,33 @@ def resolve_destinations(
         TargetError: `target.not_allowed` if the server rejects a command.
         FormatError: `format.newer` if a queue's removal history uses a newer format.
     """
+    names = map_destinations(masters.entry, saved, options.source_db)
+    snapshots: dict[Queue, QueueSnapshot] = {}
+    for conn, db, group in masters.group_by_location(dict.fromkeys(names.values())):
+        with keyspace.using_database(conn, db):
+            history.require_readable(conn, *group)
+            snapshots |= {live.queue: live for live in queues.snapshot_queues(conn, [*group])}
     by_source = {}
-    for source, queue in map_destinations(masters.entry, saved, options.source_db).items():
-        conn = masters.get_connection(queue)
-        with keyspace.using_database(conn, queue.db):
-            history.require_readable(conn, queue)
-            major = _resolve_version(
-                conn, queue, source, saved=saved, requested_version=options.release
-            )
+    for source, queue in names.items():
+        conn, live = masters.get_connection(queue), snapshots.get(queue)
+        version = saved.releases[source]
+        if live and live.major:
+            with keyspace.using_database(conn, queue.db):
+                version = version_detection.detect_snapshot_version(conn, live)
+        major = _resolve_version(queue, live, source, saved, options.release or version)
         by_source[source] = DestinationQueue(
             conn=conn, queue=queue, release=major, again=options.again, new_ids=options.new_ids
         )
-        by_source[source].get_wait_list_key()
+    # This fails if a queue's keys belong to another program.
+    checks = (ScriptCall(to, to.build_arguments("check", ())) for to in by_source.values())
+    deque(run_scripts("restore", checks), maxlen=0)
     return by_source
 
 
 def _resolve_version(
-    conn: RedisConnection, queue: Queue, source: Queue, saved: ExportSummary, requested_version: int
+    queue: Queue, live: QueueSnapshot | None, source: Queue, saved: ExportSummary, version: int
 ) -> int:
-    """Detect the live queue's BullMQ version, falling back to the saved version."""
-    snapshots = queues.snapshot_queues(conn, [queue])
-    detected_version = (
-        version_detection.detect_version(conn, queue)
-        if snapshots and snapshots[0].major
-        else saved.releases[source]
-    )
-    version = requested_version or detected_version
+    """Return the BullMQ version to restore for. `version` is 0 if nothing has identified it."""
     if version > version_detection.MAX_SUPPORTED_VERSION:
         raise UsageError(
             "usage",
@@ -113,7 +119,7 @@ def _resolve_version(
     was_paused = source in saved.settings and saved.settings[source].is_paused
     if was_paused and (saved.jobs[source, "paused"] or saved.jobs[source, "waiting"]):
         return 5 if saved.jobs[source, "paused"] else 6  # BullMQ 6 leaves paused jobs in `wait`
-    if (snapshots and snapshots[0].is_paused) or (was_paused and saved.jobs[source, "active"]):
+    if (live and live.is_paused) or (was_paused and saved.jobs[source, "active"]):
         why = (
             "with the wrong version, jobs restored into a paused queue could be lost when it is "
             "resumed"

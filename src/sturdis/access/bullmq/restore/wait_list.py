@@ -18,6 +18,7 @@ from sturdis.access.bullmq.restore.destination import (
     RestoreEntry,
     batch_entries,
 )
+from sturdis.access.bullmq.restore.pipelines import run_batches
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
 from sturdis.model.bullmq.text import to_bytes, to_text
@@ -110,12 +111,19 @@ class WaitListRestorer:
         self._on_batch = on_progress
         self._batch_size = batch
 
-    def restore(self, queue: int, *, may_merge: bool) -> None:
-        """Restore the jobs recorded under the given queue number."""
+    def select_queue(self, queue: int) -> None:
+        """Put the jobs that are recorded under a queue number in order."""
         self._database.execute("DELETE FROM runs")
         self._database.execute(_RESOLVE_RUNS_SQL, (queue,))
-        if not self._database.execute(_ADD_CYCLES_SQL, (queue,)).rowcount and not self._count("1"):
-            return
+        self._database.execute(_ADD_CYCLES_SQL, (queue,))
+
+    def read_front_batch(self) -> list[RestoreEntry]:
+        """Return the jobs for the action `search`, if they fit one batch and have no anchor."""
+        is_simple = self._count("1") <= self._batch_size and not self._count("anchor != x''")
+        return [*self._read_entries(f"1 {_ORDER_HEAD_TO_TAIL}")] if is_simple else []
+
+    def restore(self, *, may_merge: bool) -> None:
+        """Restore the selected jobs."""
         length = self._locate_anchors()
         if not length:  # workers can begin at once, in the right order
             self._write("head", "1 ORDER BY run, step", self._batch_size)
@@ -161,17 +169,16 @@ class WaitListRestorer:
             yield entry
 
     def _write(self, action: Action, condition: str, batch_size: int) -> None:
-        for batch, verdicts in self._destination.write_batches(
-            action, self._read_entries(condition), batch_size
-        ):
-            self._on_batch(batch, verdicts)
+        group = self._destination, self._read_entries(condition)
+        for batch, verdicts in run_batches(action, [group], batch_size):
+            self._on_batch(batch.entries, verdicts)
 
     def _stage_and_merge(self) -> bool:
         """Stage the jobs, merge them into the list, and return whether that succeeded."""
         rejected_ids = []
-        entries = self._read_entries("1")
-        for batch, verdicts in self._destination.write_batches("stage", entries, self._batch_size):
-            for entry, verdict in zip(batch, verdicts, strict=True):
+        group = self._destination, self._read_entries("1")
+        for staged, verdicts in run_batches("stage", [group], self._batch_size):
+            for entry, verdict in zip(staged.entries, verdicts, strict=True):
                 if verdict != "back":
                     self._on_batch([entry], [verdict])
                     rejected_ids.append((to_bytes(entry.line.id),))

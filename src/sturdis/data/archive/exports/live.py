@@ -11,7 +11,7 @@ from sturdis.access.bullmq import discovery, events, history, queues
 from sturdis.access.bullmq.reader import to_fields
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import RedisConnection, execute_pipeline, info
+from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports.records import (
     ExportQueueState,
@@ -94,8 +94,7 @@ class PairedServer(Struct, frozen=True):
     @contextmanager
     def select(self, exported: Queue) -> Iterator[tuple[RedisConnection, Queue]]:
         """Select the database for an exported queue, and yield the connection and live queue."""
-        db = self.pairing.get_comparison_db(exported.db or 0)
-        queue = Queue(exported.prefix, exported.name, None if db == self.masters.entry.db else db)
+        (queue,) = self._locate([exported])
         with keyspace.using_database(conn := self.masters.get_connection(queue), queue.db):
             yield conn, queue
 
@@ -104,21 +103,32 @@ class PairedServer(Struct, frozen=True):
         db = self.pairing.get_comparison_db(exported.db or 0)
         return Queue(exported.prefix, exported.name, db or None)
 
+    def _locate(self, names: Iterable[Queue]) -> dict[Queue, Queue]:
+        """Map the name that each exported queue has on the connection to its exported name."""
+        located = {}
+        for name in names:
+            db = self.pairing.get_comparison_db(name.db or 0)
+            located[Queue(name.prefix, name.name, None if db == self.masters.entry.db else db)] = (
+                name
+            )
+        return located
+
     def read_states(self, names: Iterable[Queue]) -> dict[Queue, ExportQueueState]:
         """Return the states of the exported queues that exist, under their exported names."""
         states = {}
-        for name in names:
-            with self.select(name) as (conn, queue):
-                for state in read_states(
-                    conn, [queue], self.masters.get_master_name(queue)
-                ).values():
-                    states[name] = replace(state, db=name.db or 0)
+        for conn, db, group in self.masters.group_by_location(self._locate(names)):
+            master = self.masters.get_master_name(next(iter(group)))
+            with keyspace.using_database(conn, db):
+                for queue, state in read_states(conn, [*group], master).items():
+                    states[group[queue]] = replace(state, db=group[queue].db or 0)
         return states
 
-    def has_markers(self, exported: Queue) -> bool:
-        """Return whether a restore or a repair has left markers in a queue."""
-        with self.select(exported) as (conn, queue):
-            return execute_pipeline(conn, [("EXISTS", queue.key(history.HISTORY_KEY))]) == [1]
+    def find_marked_queues(self, names: Iterable[Queue]) -> set[Queue]:
+        """Return the exported queues in which a restore or a repair has left markers."""
+        located = self._locate(names)
+        reads = {queue: [("EXISTS", queue.key(history.HISTORY_KEY))] for queue in located}
+        replies = self.masters.execute_per_queue(reads)
+        return {name for queue, name in located.items() if replies[queue] == [1]}
 
 
 def pair_server(
@@ -218,25 +228,34 @@ def require_complete(gaps: Sequence[str]) -> None:
 
 def read_progress(conn: RedisConnection, queue: Queue) -> QueueCounters:
     """Read a queue's counters. Its database must already be selected."""
-    extent = events.read_extent(conn, queue)
+    return read_all_progress(conn, [queue])[queue]
+
+
+def read_all_progress(conn: RedisConnection, names: Sequence[Queue]) -> dict[Queue, QueueCounters]:
+    """Like `read_progress`, for several queues of the selected database."""
+    extents = events.read_extents(conn, names)
     # In this order, a restore that is not counted here has no earlier event than `extent.last`.
-    markers = queue.key(history.HISTORY_KEY)
-    reads = [
-        ("GET", queue.key("id")),
-        ("HLEN", markers),
-        ("HGET", markers, history.LAST_BATCH_FIELD),
-    ]
-    counter, marks, restored_ms = map(as_int, execute_pipeline(conn, reads))
-    is_untrimmed = extent.is_untrimmed and bool(extent.first)
-    return QueueCounters(
-        last_id=counter,
-        marks=marks,
-        restored_ms=restored_ms,
-        first_event=extent.first,
-        last_event=extent.last,
-        events_added=extent.added,
-        is_untrimmed=is_untrimmed,
+    reads = (
+        [
+            ("GET", queue.key("id")),
+            ("HLEN", queue.key(history.HISTORY_KEY)),
+            ("HGET", queue.key(history.HISTORY_KEY), history.LAST_BATCH_FIELD),
+        ]
+        for queue in names
     )
+    progress = {}
+    for queue, extent, replies in zip(names, extents, execute_batches(conn, reads), strict=True):
+        counter, marks, restored_ms = map(as_int, replies)
+        progress[queue] = QueueCounters(
+            last_id=counter,
+            marks=marks,
+            restored_ms=restored_ms,
+            first_event=extent.first,
+            last_event=extent.last,
+            events_added=extent.added,
+            is_untrimmed=extent.is_untrimmed and bool(extent.first),
+        )
+    return progress
 
 
 def read_run_ids(masters: Masters) -> tuple[str, ...]:

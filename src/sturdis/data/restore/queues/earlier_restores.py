@@ -12,7 +12,7 @@ from sturdis.access.bullmq import history, rules
 from sturdis.access.bullmq.export_format import JobLine, is_in_flow
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
-from sturdis.access.redis import client, keyspace
+from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import receipts
@@ -156,10 +156,8 @@ def recording_restore(
     A backup that cannot be written does not stop the restore. `warn` is called with its error.
     """
     with Masters(conn) as masters:  # raising the ID counter may erase the only proof of a loss
-        for queue, file in (
-            (outcome.queue, file) for outcome in outcomes for file in outcome.unrecorded_files
-        ):
-            history.record_deletion(masters.get_connection(queue), queue, file, clock.now_ms())
+        files = {outcome.queue: outcome.unrecorded_files for outcome in outcomes}
+        history.record_deletions(masters, files, clock.now_ms())
     writer = _ReceiptWriter(store, [outcome for outcome in outcomes if outcome.lost_period])
     try:
         writer.start(conn, get_target_name(server))
@@ -187,14 +185,21 @@ class _ReceiptWriter:
         if not self._outcomes:
             return
         with Masters(conn) as masters:
-            parts = [
-                self._begin_queue(
-                    masters.get_connection(outcome.queue),
-                    outcome,
-                    _resolve_database(conn, outcome.queue),
-                )
-                for outcome in self._outcomes
-            ]
+            queues = (outcome.queue for outcome in self._outcomes)
+            self._queues_with_token = history.record_restore_stage(
+                masters, queues, self._token, "begun"
+            )
+            publishers = (outcome.queue for outcome in self._outcomes if outcome.publishes_event)
+            events = history.publish_restore(masters, publishers)
+        parts = (
+            QueueReceipt(
+                queue=_resolve_database(conn, outcome.queue),
+                lost_since_ms=outcome.lost_period[0],
+                lost_until_ms=outcome.lost_period[-1],
+                event=events.get(outcome.queue, ""),
+            )
+            for outcome in self._outcomes
+        )
         receipt = RestoreReceipt(
             token=self._token,
             time_ms=clock.now_ms(),
@@ -205,49 +210,38 @@ class _ReceiptWriter:
         receipts.save(self._store, receipt)
         self._receipt = receipt
 
-    def _begin_queue(
-        self, conn: RedisConnection, outcome: QueueRestoreOutcome, name: Queue
-    ) -> QueueReceipt:
-        if history.record_restore_stage(conn, outcome.queue, self._token, "begun"):
-            self._queues_with_token.add(outcome.queue)
-        return QueueReceipt(
-            queue=name,
-            lost_since_ms=outcome.lost_period[0],
-            lost_until_ms=outcome.lost_period[-1],
-            event=history.publish_restore(conn, outcome.queue) if outcome.publishes_event else "",
-        )
-
     def finish(self, server: ConnectedServer) -> None:
         if self._receipt is None:
             return
         # After Ctrl-C, the restore's own connection may have unread replies.
         with server.link() as conn, Masters(conn) as masters:
-            parts = [
-                replace(part, jobs=self._end_queue(masters.get_connection(outcome.queue), outcome))
-                for part, outcome in zip(self._receipt.queues, self._outcomes, strict=True)
-            ]
+            files = {outcome.queue: outcome.files for outcome in self._outcomes}
+            written = {}
+            intact, rewritten = [], set()
+            for queue, fields in history.iter_records(masters, files):
+                has_token = f"restore@{self._token}".encode() in fields
+                if has_token:
+                    intact.append(queue)
+                elif fields:
+                    rewritten.add(queue)
+                # Otherwise, the server has lost the markers.
+                if has_token or queue not in self._queues_with_token:
+                    marked = _iter_marked_jobs(fields, files[queue])
+                    written[queue] = frozenset(receipts.digest_job(*job) for job in marked)
+            history.record_restore_stage(masters, intact, self._token, "ended")
+            # A deletion has taken the restore's event. Without one, a later gap would not show.
+            publishers = (outcome.queue for outcome in self._outcomes if outcome.publishes_event)
+            history.publish_restore(masters, rewritten.intersection(publishers))
+        pairs = zip(self._receipt.queues, self._outcomes, strict=True)
+        parts = (replace(part, jobs=written.get(outcome.queue)) for part, outcome in pairs)
         receipts.save(self._store, replace(self._receipt, queues=tuple(parts)))
         receipts.remove_oldest(self._store)
 
-    def _end_queue(
-        self, conn: RedisConnection, outcome: QueueRestoreOutcome
-    ) -> frozenset[str] | None:
-        """Return the jobs that were written, or None if the server has lost their markers."""
-        queue = outcome.queue
-        marked = _iter_marked_jobs(conn, queue, outcome.files)
-        jobs = frozenset(receipts.digest_job(*job) for job in marked)
-        has_token = history.read_restore_stage(conn, queue, self._token) is not None
-        if has_token:
-            history.record_restore_stage(conn, queue, self._token, "ended")
-        return jobs if has_token or queue not in self._queues_with_token else None
-
 
 def _iter_marked_jobs(
-    conn: RedisConnection, queue: Queue, files: Collection[str]
+    fields: Mapping[bytes, bytes], files: Collection[str]
 ) -> Iterator[tuple[bytes, int]]:
     """Yield the ID and timestamp of each job that the server has restored from these files."""
-    with keyspace.using_database(conn, queue.db):
-        fields = history.read_all(conn, queue)
     for file in files:
         yield from RestoreMarkers().read(history.filter_markers(fields, file))
     # A job that was restored as failed has no marker.

@@ -33,6 +33,8 @@ from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import live
+from sturdis.data.archive.exports.records import QueueCounters
 from sturdis.data.archive.exports.settled import get_settled_jobs
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger.causes import DATA_LOSS_KINDS, SERVER_WIDE_KINDS, may_leave_orphans
@@ -145,8 +147,14 @@ class PartComparison:
     def _read_events(self, store: Store) -> None:
         kind, record = self._deletion.kind, self._part.record
         runs = dict(zip((state.name for state in record.queues), self._deletion.ran, strict=False))
+        progress = dict[Queue, QueueCounters]()
+        names = {self._outcomes[name].queue: name for name in self._events}
+        for conn, db, group in self._masters.group_by_location(names):
+            with keyspace.using_database(conn, db):
+                progress |= live.read_all_progress(conn, [*group])
         for state in self._part.queues:
-            self._events[state.name].read(store, *self._get_connection(state.name))
+            conn, queue = self._get_connection(state.name)
+            self._events[state.name].read(store, conn, queue, progress[queue])
             if state.name in self._restored:
                 outcome = self._outcomes[state.name]
                 outcome.was_deleted = kind in ("flush", "restart", "obliterate")

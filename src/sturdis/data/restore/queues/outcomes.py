@@ -3,8 +3,9 @@
 Each lost job has an outcome that says whether it is restored, and if not, why.
 """
 
-from collections import Counter
-from collections.abc import Collection, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from functools import cached_property
 from typing import Literal
 
 from msgspec import Struct, field
@@ -36,7 +37,7 @@ BlindSpot = Literal["wiped", "no_receipt"]
 that receipts cannot be written, or that one cannot be read."""
 
 
-class RestoreScope(Struct, frozen=True):
+class RestoreScope(Struct, frozen=True, dict=True):
     """The queues to recover."""
 
     queues: Sequence[Queue] = ()
@@ -44,14 +45,21 @@ class RestoreScope(Struct, frozen=True):
     db: int | None = None
     """The database to restore, or None for all databases."""
 
+    @cached_property
+    def _databases(self) -> Mapping[bytes, Collection[int | None]]:
+        """The databases of the queues with each base, and for an empty base, those of all."""
+        databases = defaultdict(set)
+        for queue in self.queues:
+            databases[queue.base_bytes].add(queue.db)
+            databases[b""].add(queue.db)
+        return databases
+
     def covers(self, db: int | None, base: bytes) -> bool:
         """Return whether a deletion is in scope. A `db` of None or an empty `base` means any."""
         if None not in (db, self.db) and db != self.db:
             return False
-        return not self.queues or any(
-            base in (b"", queue.base_bytes) and (None in (db, queue.db) or db == queue.db)
-            for queue in self.queues
-        )
+        selected = self._databases.get(base, ()) if self.queues else (None,)
+        return bool(selected) and (db is None or None in selected or db in selected)
 
 
 class QueueRestoreOptions(Struct, frozen=True):

@@ -5,22 +5,16 @@ plus the continuous replication stream after it.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import BinaryIO
-
-from msgspec.structs import replace
 
 from sturdis.access.bullmq import (
     discovery,
     events,
-    export_format,
     queues,
-    restore_file,
-    version_detection,
 )
 from sturdis.access.bullmq.export_format import QueueRecord
 from sturdis.access.redis import keyspace
@@ -39,15 +33,14 @@ from sturdis.data.restore.plan import AtOffset
 from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.job_records import DeletedJob
 from sturdis.data.restore.queues.outcomes import RestoreScope
+from sturdis.data.restore.queues.queue_exports import QueueExport, QueueExports
 from sturdis.data.restore.queues.untraced import (
     UntracedJobs,
     classify_missing_jobs,
     find_runnable_jobs,
 )
-from sturdis.errors import UsageError
 from sturdis.model.bullmq.changes import find_finished_jobs
 from sturdis.model.bullmq.queues import Queue, queue_from_base
-from sturdis.queues import export_run
 
 TempServerFactory = Callable[[AtOffset], AbstractContextManager[RedisConnection]]
 """Starts a temporary server for reading the data as of a given position."""
@@ -59,9 +52,6 @@ _OPAQUE_COMMANDS = (b"RESTORE", b"SWAPDB")
 
 _BULLMQ_DELETION_KINDS = ("clean", "drain", "obliterate")
 """Deletion kinds that also detach the deleted jobs from their parents."""
-
-_FILE_REF_MULTIPLIER = 1 << 48
-"""A line reference is encoded as file number * this value + byte offset."""
 
 
 @dataclass
@@ -80,8 +70,8 @@ class _GapComparison:
     """Whether workers could run jobs during the gap, and no events show which."""
     orphans: Collection[bytes] = ()
     finished_ids: Collection[bytes] = ()
-    export_before: int | None = None
-    export_after: int | None = None
+    export_before: QueueExport | None = None
+    export_after: QueueExport = field(default_factory=QueueExport)
 
     @property
     def is_intact(self) -> bool:
@@ -104,15 +94,10 @@ class StreamReplay:
     ) -> None:
         self._scope = scope
         self._start_temp_server = scratch
-        self._folder = folder
+        self.exports = QueueExports(folder)
         self._undo_removals = undo_removals
         self._bases = {queue.base_bytes for queue in scope.queues}
         self._detector = DeletionDetector(self._bases)
-        self._export_count = 0
-        self._unwritable: dict[int | None, set[bytes]] = {}
-        """IDs of jobs that could not be exported, keyed by export file number."""
-        self._open_file: BinaryIO | None = None
-        self._open_file_number = 0
         self._swapped_at: AtOffset | None = None
         """A position after a full restore, if the histories have not been reloaded since."""
         self.histories: dict[Queue, QueueReplayState] = {}
@@ -236,9 +221,10 @@ class StreamReplay:
                     progress, went_back or None, _has_restore_marks(conn, queue)
                 )
                 comparisons[queue].orphans = orphans.get(queue, ())
-                # Export now, since an unused export is cheaper than reloading the chain.
-                if went_back or went_back_whole:
-                    comparisons[queue].export_before = self._load(conn, queue)
+            # Export now, since an unused export is cheaper than reloading the chain.
+            likely = (queue for queue in comparisons if went_back_whole or queue in hit)
+            for queue, export in self._load(conn, likely).items():
+                comparisons[queue].export_before = export
         if not comparisons:
             return False
         with (
@@ -262,8 +248,8 @@ class StreamReplay:
             queue for queue in possibly_affected if possibly_affected[queue].export_before is None
         ]:
             with self._start_temp_server(end) as conn:
-                for queue in unloaded:
-                    possibly_affected[queue].export_before = self._load(conn, queue)
+                for queue, export in self._load(conn, unloaded).items():
+                    possibly_affected[queue].export_before = export
         has_lost = False
         for queue, comparison in possibly_affected.items():
             self._exclude_loaded(queue, comparison, find_new_keys)
@@ -277,7 +263,7 @@ class StreamReplay:
         history = self.histories[queue]
         if comparison.progress.last_event or self._undo_removals:
             return
-        lines = (line for _reference, line in self._iter_lines(comparison.export_after))
+        lines = self._iter_lines(comparison.export_after)
         # Without a surviving job, the whole queue may have been deleted after the restart.
         if not any(map(history.has_job, lines)) or (new_keys := find_new_keys()) is None:
             return
@@ -291,17 +277,16 @@ class StreamReplay:
     def _read_after_gap(
         self, conn: RedisConnection, comparisons: Mapping[Queue, _GapComparison]
     ) -> None:
-        existing = set(self._find_queues(conn, discover_queues=False))
         for queue, comparison in comparisons.items():
             comparison.went_back = comparison.went_back or _was_rolled_back(
                 conn, queue, comparison.progress
             )
-            if comparison.is_intact:
-                continue
-            # Order matters: a job that runs concurrently on a live server must appear in its
-            # events.
-            if queue in existing:
-                comparison.export_after = self._export(conn, queue)
+        affected = {queue: gap for queue, gap in comparisons.items() if not gap.is_intact}
+        # Order matters: a job that runs concurrently on a live server must appear in its events.
+        exports = self.exports.add(conn, affected)
+        for queue, comparison in affected.items():
+            if queue in exports:
+                comparison.export_after = exports[queue]
                 comparison.is_untraced = _has_incomplete_events(conn, queue, comparison.progress)
                 comparison.may_lack_only_events = _may_lack_only_events(
                     conn, queue, comparison.progress
@@ -313,7 +298,7 @@ class StreamReplay:
         self, history: QueueReplayState, comparison: _GapComparison, period_ms: range
     ) -> bool:
         """Resume replaying a queue after a gap. Return True if it lost any data."""
-        lines = partial(self._iter_lines, comparison.export_after)
+        lines = partial(self.exports.iter_lines, comparison.export_after)
         # Users delete the events to free memory. Old jobs then survive, and others may have run.
         if comparison.may_lack_only_events and not comparison.has_marks:
             comparison.is_untraced |= any(history.has_job(line) for _reference, line in lines())
@@ -324,13 +309,13 @@ class StreamReplay:
         untraced = UntracedJobs()
         if went_back and comparison.is_untraced:
             untraced = classify_missing_jobs(
-                (line for _reference, line in self._iter_lines(comparison.export_before)),
-                (line for _reference, line in lines()),
+                self._iter_lines(comparison.export_before),
+                self._iter_lines(comparison.export_after),
                 period_ms.stop,
                 trust_survivors=not (comparison.has_marks or comparison.progress.last_event),
             )
         if comparison.could_run_unseen:
-            before = (line for _reference, line in self._iter_lines(comparison.export_before))
+            before = self._iter_lines(comparison.export_before)
             untraced.runnable_in_gap = find_runnable_jobs(before, period_ms.stop)
         finished_ids = {*comparison.finished_ids, *(() if self._undo_removals else untraced.kept)}
         unqueued = [job for name in comparison.orphans if (job := history.jobs.get(name))]
@@ -340,25 +325,8 @@ class StreamReplay:
         has_lost |= history.record_unqueued_jobs(
             unqueued, period_ms.start, untraced.runnable_in_gap
         )
-        unwritable = self._unwritable.get(comparison.export_after, set())
+        unwritable = comparison.export_after.unwritable
         return history.track_unexportable(unwritable, is_loss=went_back) or has_lost
-
-    def load(self, reference: int) -> QueueRecord:
-        """Load an export line by reference."""
-        number, offset = divmod(reference, _FILE_REF_MULTIPLIER)
-        if self._open_file is None or self._open_file_number != number:
-            self.close()  # one at a time: there may be thousands of queues
-            self._open_file = self._get_export_path(number).open("rb")
-            self._open_file_number = number
-        self._open_file.seek(offset)
-        line = export_format.decode(self._open_file.readline(), self._open_file.name)
-        assert isinstance(line, QueueRecord)  # noqa: S101  `restore_file.iter_queue_lines` has yielded it
-        return line
-
-    def close(self) -> None:
-        """Close the file opened by `load`."""
-        if self._open_file:
-            self._open_file.close()
 
     def _add_bases(self, bases: Iterable[bytes]) -> None:
         self._bases.update(bases)
@@ -396,8 +364,7 @@ class StreamReplay:
             for queue in self.histories.keys() - existing:
                 self.histories[queue].load_export(())
                 self.histories[queue].track_unexportable((), is_loss=False)
-            for queue in existing:
-                self._load(conn, queue)
+            self._load(conn, existing)
         if self._swapped_at:
             for queue, jobs in previous_jobs.items():
                 self.histories[queue].reopen_losses(jobs)
@@ -408,34 +375,20 @@ class StreamReplay:
     def _iter_losses(self) -> Iterator[DeletedJob]:
         return (loss for history in self.histories.values() for loss in history.losses)
 
-    def _load(self, conn: RedisConnection, queue: Queue) -> int:
-        """Load a queue's initial state from a server and return the export file number."""
-        history = self.histories.setdefault(
-            queue, QueueReplayState(undo_removals=self._undo_removals)
-        )
-        number = self._export(conn, queue)
-        history.load_export(self._iter_lines(number))
-        history.track_unexportable(self._unwritable[number], is_loss=False)
-        # If the restore needs the BullMQ version and it is unknown, the restore reports that.
-        with keyspace.using_database(conn, queue.db), suppress(UsageError):
-            history.major = version_detection.detect_version(conn, queue) or history.major
-        return number
+    def _load(self, conn: RedisConnection, names: Iterable[Queue]) -> dict[Queue, QueueExport]:
+        """Load the initial state of queues from a server, and return their exports."""
+        exports = self.exports.add(conn, names)
+        for queue, export in exports.items():
+            history = self.histories.setdefault(
+                queue, QueueReplayState(undo_removals=self._undo_removals)
+            )
+            history.load_export(self.exports.iter_lines(export))
+            history.track_unexportable(export.unwritable, is_loss=False)
+            history.major = export.major or history.major
+        return exports
 
-    def _export(self, conn: RedisConnection, queue: Queue) -> int:
-        """Export a queue and return the file number."""
-        self._export_count += 1
-        path = self._get_export_path(self._export_count)
-        exported = export_run.export(conn, path, [replace(queue, db=queue.db or 0)])
-        self._unwritable[self._export_count] = set().union(*exported.tally.unwritable.values())
-        return self._export_count
-
-    def _iter_lines(self, number: int | None) -> Iterator[tuple[int, QueueRecord]]:
-        if number is not None:
-            for offset, line in restore_file.iter_queue_lines(self._get_export_path(number)):
-                yield number * _FILE_REF_MULTIPLIER + offset, line
-
-    def _get_export_path(self, number: int) -> Path:
-        return self._folder / f"{number}.jsonl"
+    def _iter_lines(self, export: QueueExport | None) -> Iterator[QueueRecord]:
+        return map(self.exports.load, export.offsets if export else ())
 
 
 def list_all_queues(conn: RedisConnection) -> list[Queue]:

@@ -7,7 +7,6 @@ from typing import Protocol
 
 from sturdis.access.bullmq import history
 from sturdis.access.connect.connected_server import ConnectedServer
-from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.interface import Backup, BackupKind
@@ -81,12 +80,7 @@ class LostJobSource(Protocol):
 def mark_restored(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
     """Record the restored files in each queue, so that they are not offered again."""
     with Masters(conn) as masters:
-        for outcome in outcomes:
-            with keyspace.using_database(
-                master := masters.get_connection(outcome.queue), outcome.queue.db
-            ):
-                for file in outcome.files:
-                    history.record_restored_file(master, outcome.queue, file)
+        history.record_restored_files(masters, {one.queue: one.files for one in outcomes})
 
 
 def mark_skipped(server: ConnectedServer, outcomes: Sequence[QueueRestoreOutcome]) -> None:

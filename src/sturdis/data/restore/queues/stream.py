@@ -234,12 +234,14 @@ class LostJobSearch:
             jobs.outcome.added_again = [
                 (to_text(loss.job.id), to_text(loss.job.timestamp), name) for loss in jobs.reused
             ]
-        with closing(self.replay), ExportFile(path, ExportSource(), name, advice) as file:
+        with closing(self.replay.exports), ExportFile(path, ExportSource(), name, advice) as file:
             results = self._collect_child_results(lost)
             if self._request.policy.rerun_active:
                 self._find_expired_locks(lost)
             for jobs in (jobs for jobs in lost if not jobs.is_empty):
-                lines = (results.add_to(line) for line in jobs.iter_lines(self.replay.load, name))
+                lines = (
+                    results.add_to(line) for line in jobs.iter_lines(self.replay.exports.load, name)
+                )
                 if target and (first := self._get_first_deletion()):
                     lines = (
                         _enforce_lost_pause(target, jobs, line, first.time_ms)
@@ -252,7 +254,9 @@ class LostJobSearch:
 
     def _find_expired_locks(self, lost: Sequence[LostJobs]) -> None:
         """Read the locks that have expired on the temporary server from the stream instead."""
-        unlocked = {job for jobs in lost for job in jobs.iter_unlocked_jobs(self.replay.load)}
+        unlocked = {
+            job for jobs in lost for job in jobs.iter_unlocked_jobs(self.replay.exports.load)
+        }
         stream = (
             segment
             for span in self._spans_before_restarts
@@ -269,7 +273,7 @@ class LostJobSearch:
         parents: set[tuple[int, bytes]] = set()
         for jobs in lost:
             db = jobs.queue.db or 0
-            children = jobs.iter_pending_children(self.replay.load)
+            children = jobs.iter_pending_children(self.replay.exports.load)
             awaited.update((db, to_bytes(child)) for child in children)
             restored.update((db, jobs.queue.key(loss.job.id)) for loss in jobs.restored)
             waiting = (loss.job for loss in jobs.restored if loss.job.state == "waiting-children")

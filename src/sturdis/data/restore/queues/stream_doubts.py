@@ -75,7 +75,7 @@ def flag_restored_jobs(
             )
         if blind_spot or earlier.has_queue(queue):
             find = partial(earlier.find, queue, blind_spot=blind_spot)
-            _flag_job(loss, build_job_line(loss.job, replay.load), find, again=again)
+            _flag_job(loss, build_job_line(loss.job, replay.exports.load), find, again=again)
 
 
 def _flag_job(

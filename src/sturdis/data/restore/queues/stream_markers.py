@@ -2,11 +2,12 @@
 
 from collections.abc import Sequence
 
-from sturdis.access.bullmq.history import read_restore_markers
+from sturdis.access.bullmq.history import filter_markers, iter_records
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import restored_jobs
 from sturdis.data.archive.losses import RestoreMarkers
 from sturdis.data.archive.repeat_deletions import (
@@ -33,7 +34,12 @@ def check_marked_jobs(
     Raises:
         RefusedError: The user lacks permission to read a queue.
     """
-    queues = [_MarkedJobs(target, *pair, file) for pair in replay.histories.items()]
+    with Masters(target) as masters:
+        queues = [
+            _MarkedJobs(target, queue, replay.histories[queue], [*filter_markers(fields, file)])
+            for queue, fields in iter_records(masters, replay.histories)
+            if fields
+        ]
     for jobs in queues:
         jobs.find_unexplained()
     doubtful = [jobs for jobs in queues if jobs.was_deleted or (is_behind and jobs.is_emptied)]
@@ -41,7 +47,7 @@ def check_marked_jobs(
     if again and not doubtful:
         doubtful = [jobs for jobs in queues if jobs.unexplained]
     for jobs in doubtful:
-        jobs.flag(replay.load, again=again)
+        jobs.flag(replay.exports.load, again=again)
     # To write one marked job again, the restore has to ignore the markers of all queues.
     for jobs in queues if doubtful else ():
         jobs.settle_others()
@@ -51,14 +57,17 @@ class _MarkedJobs:
     """A queue's lost jobs that have a restore marker, and what the server has under their IDs."""
 
     def __init__(
-        self, conn: RedisConnection, queue: Queue, history: QueueReplayState, file: str
+        self,
+        conn: RedisConnection,
+        queue: Queue,
+        history: QueueReplayState,
+        marks: Sequence[tuple[bytes, bytes]],
     ) -> None:
         self._conn = conn
         self._queue = queue
         self._history = history
         lost = [loss for loss in history.losses if loss.fate in ("lost", "added again")]
         with keyspace.using_database(conn, queue.db):
-            marks = read_restore_markers(conn, queue, file).items() if lost else ()
             marked = {*RestoreMarkers().read(marks)}
             self._written = {*iter_written_jobs(marks)}
             self._placement = RestorePlacement.parse(marks)

@@ -5,9 +5,9 @@ from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore.conflicts import Conflict, has_generated_id
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive.exports import live, retention
+from sturdis.data.archive.exports import retention
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.records import DeletionDetails, ExportQueueState
+from sturdis.data.archive.exports.records import DeletionDetails, ExportQueueState, QueueCounters
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq import changes, identity
 from sturdis.model.bullmq.events import event_sort_key
@@ -41,17 +41,15 @@ class LaterEvents:
             added_ms = as_int(to_bytes(job.fields["timestamp"]))
             self._bull_jobs[job.id] = max(self._deletion.noticed_ms, added_ms)
 
-    def read(self, store: Store, conn: RedisConnection, queue: Queue) -> None:
-        """Read the events of the live `queue`, and the journal if a Bull job needs it."""
-        since = self._state.progress
-        with keyspace.using_database(conn, queue.db):
-            now = live.read_progress(conn, queue)
-            self.was_deleted = retention.was_deleted(since, now)
-            # After another deletion, only `added` events distinguish new jobs from old ones.
-            if now.last_event and (now.is_untrimmed or not self.was_deleted):
-                later = events.read(conn, queue, self._get_start(), now.last_event)
+    def read(self, store: Store, conn: RedisConnection, queue: Queue, now: QueueCounters) -> None:
+        """Read the events of the live `queue` up to `now`, and the journal for Bull's jobs."""
+        self.was_deleted = retention.was_deleted(self._state.progress, now)
+        # After another deletion, only `added` events distinguish new jobs from old ones.
+        if now.last_event and (now.is_untrimmed or not self.was_deleted):
+            later = events.read(conn, queue, self._get_start(), now.last_event)
+            with keyspace.using_database(conn, queue.db):
                 merged = changes.merge_events(later, details=False)
-                self._last_changes, self._added = changes.get_existing_job_changes(merged)
+            self._last_changes, self._added = changes.get_existing_job_changes(merged)
         if self._bull_jobs:
             self._find_bull_successors(store, now.last_id)
 

@@ -166,12 +166,15 @@ def _mark_dangling_ids(
 def _mark_evicted_failures(
     ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
 ) -> None:
-    """Find the missing failed jobs that are still listed. Retention would have unlisted them."""
+    """Find the failed jobs that were evicted. Retention removes a job from a set that remains."""
     is_missing = f"state = 'failed' AND presence = '' AND holds_id AND {_HAS_CONTENT}"
-    rows = ledger.select(queue, "serial, id", is_missing).fetchall()
-    reads = [("ZSCORE", live_queue.key("failed"), job) for _serial, job in rows]
-    scores = execute_pipeline(conn, reads)
-    queue.evicted.update(row[0] for row, score in zip(rows, scores, strict=True) if score)
+    rows = ledger.select(queue, "serial, id, changed", is_missing).fetchall()
+    key = live_queue.key("failed")
+    reads = [("EXISTS", key), *(("ZSCORE", key, job) for _serial, job, _changed in rows)]
+    has_set, *scores = execute_pipeline(conn, reads)
+    for (serial, _job, changed), score in zip(rows, scores, strict=True):
+        if score or not (has_set or changed):
+            queue.evicted.add(serial)
 
 
 def _count_runs(conn: RedisConnection, queue: Queue, job: bytes) -> int:

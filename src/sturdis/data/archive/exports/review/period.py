@@ -93,8 +93,7 @@ class Period:
     def __init__(
         self, database: sqlite3.Connection, base: ExportRecord, only_db: int | None = None
     ) -> None:
-        self.ledger = Ledger(database, f"{base.time_ms:x}")
-        self.ledger.time_ms = base.time_ms
+        self.ledger = Ledger(database, f"{base.time_ms:x}", base.time_ms)
         self.base = base
         self._only_db = only_db
         self.feeds: dict[Queue, QueueFeed] = defaultdict(QueueFeed)

@@ -254,7 +254,10 @@ def _open_period(
         receipts = [] if review.is_historical else _list_receipts(review, base, later)
         open_losses = OpenLosses(period, review.losses, review.listing)
         restored = {part.queue for receipt in receipts for part in receipt.queues}
-        may_be_back = partial(_may_be_back, review, period, later, restored=restored)
+        lost = {name for loss in review.losses for name in {*loss.queues} - loss.restored_queues}
+        gone = filter(period.is_in_scope, lost - later.queues.keys())
+        marked = review.server.find_marked_queues(gone)  # an obliterate leaves the markers
+        may_be_back = partial(_may_be_back, review, period, later, restored=restored, marked=marked)
         open_losses.load(review.store, may_be_back, review.checkpoint)
         finder = RestoreFinder(
             period, open_losses, review.server, receipts, None if is_live else later.queues
@@ -299,14 +302,15 @@ def _may_be_back(
     name: Queue,
     *,
     restored: Collection[Queue],
+    marked: Collection[Queue],
 ) -> bool:
     """Return whether any of a queue's lost jobs can have been on the server during a period."""
     exported, now = period.feeds[name].exported, later.queues.get(name)
     before = exported.before if exported else QueueCounters(marks=0)
     if review.server.get_live_name(name) in restored or loss.reopened != ():
         return True
-    if now is None:  # an obliterate leaves the markers
-        return review.server.has_markers(name)
+    if now is None:
+        return name in marked
     if not now.before.has_marks_of(before):
         return True
     if name in loss.quiet or (exported and is_unchanged(exported, later)):
