@@ -3,7 +3,8 @@
 Prints each measurement with its limit, and exits with 1 if any limit is exceeded. Runs are
 interleaved, so that machine load affects both sides equally. Use `make bench ARGS=startup` to run a
 single benchmark, or `ARGS=quick` for a selection that takes under ten minutes. Only `libraries`,
-`live`, `rollback`, `sequences` and `takeover` take options: `make bench ARGS="live --help"`.
+`live`, `restore`, `rollback`, `sequences` and `takeover` take options:
+`make bench ARGS="live --help"`.
 """
 
 import os
@@ -29,6 +30,7 @@ from bench import (
     queues,
     quick,
     render,
+    restore,
     rollback,
     scan,
     scrape,
@@ -53,6 +55,7 @@ BENCHES: Mapping[str, Callable[..., bool]] = {
     "takeover": takeover.run,
     "archive": lambda: all([archive_cost.run(), journal.run(), archive.run()]),
     "auto-restore": auto_restore.run,
+    "restore": restore.run,
     "live": live.run,
     "rollback": rollback.run,
     "sequences": sequences.run,
@@ -78,6 +81,7 @@ def main(names: list[str]) -> int:
     if any(name.startswith("-") for name in names) and names[0] in {
         "libraries",
         "live",
+        "restore",
         "rollback",
         "sequences",
         "takeover",

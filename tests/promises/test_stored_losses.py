@@ -152,7 +152,9 @@ def test_reads_markers_of_restores(stored):
         assert history.has_obliterate(history.read_all(conn, MAILS), obliterated)
         for kind in ("after ", "renamed ", "ann@"):
             name = next(name for name in markers if name.startswith(kind))
-            read = history.read_restore_markers(conn, MAILS, name.rpartition("@")[2])
+            read = dict(
+                history.filter_markers(history.read_all(conn, MAILS), name.rpartition("@")[2])
+            )
             assert read[name.encode()] == (b"skipped" if kind == "ann@" else b"yes")
 
 

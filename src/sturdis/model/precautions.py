@@ -60,7 +60,7 @@ def _build_precautions(commands: Commands) -> tuple[Precaution, Precaution]:
     if commands.saved_jobs:
         message = EXPORT_FIRST_MESSAGE
         save = widened.sturdis("queues export", "--output", commands.saved_jobs)
-        restore = widened.sturdis("queues restore", commands.saved_jobs)
+        restore = widened.sturdis("queues restore", commands.saved_jobs, "--no-pause")
     # A read-only directory is usually in a container, whose temporary files do not last.
     elif commands.has_default_backup() and widened == commands:
         message = CHECK_BACKUP_FIRST_MESSAGE

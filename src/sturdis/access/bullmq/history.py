@@ -67,7 +67,11 @@ def parse_batches(fields: Mapping[bytes, bytes]) -> list[RestoredBatch]:
 
 
 def read_all(conn: RedisConnection, queue: Queue) -> dict[bytes, bytes]:
-    """Return all fields of a queue's record. Raises like `read_restore_markers`."""
+    """Return all fields of a queue's record. Select the queue's database first.
+
+    Raises:
+        RefusedError: The user lacks permission to read the history key.
+    """
     return _encode_fields(_read_fields(conn, queue))
 
 
@@ -90,7 +94,10 @@ def _encode_fields(fields: Iterable[tuple[str, str]]) -> dict[bytes, bytes]:
 
 
 def filter_markers(fields: Mapping[bytes, bytes], file: str) -> Iterator[tuple[bytes, bytes]]:
-    """Return the markers of one file, and the tokens of merges, which belong to none."""
+    """Return the markers of one file, and the tokens of merges, which belong to none.
+
+    The record survives an obliterate, so markers from other files may predate a data loss.
+    """
     suffix = b"@" + to_bytes(file)
     return (pair for pair in fields.items() if pair[0].endswith(suffix) or b"@" not in pair[0])
 
@@ -136,31 +143,6 @@ def require_readable(conn: RedisConnection, *queues: Queue) -> None:
             case (bytes(version),) if version.isdigit():
                 name = f"the record of removed jobs {queue}:{HISTORY_KEY}"
                 formats.require_known(name, int(version))
-
-
-def read_restore_markers(
-    conn: RedisConnection, queue: Queue, file: str, *, with_staged: bool = False
-) -> dict[bytes, bytes]:
-    """Return the markers written by restoring `file`. Select the queue's database first.
-
-    The record survives an obliterate, so markers from other files may predate a data loss.
-    `with_staged` adds the jobs of other files that a restore has not put in a list yet.
-
-    Raises:
-        RefusedError: The user lacks permission to read the history key.
-    """
-    fields = read_all(conn, queue)
-    suffix = b"@" + to_bytes(file)
-
-    def is_staged(value: bytes) -> bool:
-        state, _space, token = value.partition(b" ")
-        return state in (b"staged", b"merging") and token not in fields
-
-    return {
-        name: value
-        for name, value in fields.items()
-        if name.endswith(suffix) or b"@" not in name or (with_staged and is_staged(value))
-    }
 
 
 def read_staged_marks(conn: RedisConnection, queue: Queue) -> dict[bytes, list[bytes]]:
@@ -221,7 +203,7 @@ def record_restore_stage(
 def read_restore_stage(conn: RedisConnection, queue: Queue, token: str) -> RestoreStage | None:
     """Return the stage up to which the server has a restore's markers, or None if it has none.
 
-    Raises like `read_restore_markers`.
+    Raises like `read_all`.
     """
     with keyspace.using_database(conn, queue.db):
         (stage,) = execute_pipeline(conn, [("HGET", queue.key(HISTORY_KEY), f"restore@{token}")])
@@ -263,5 +245,5 @@ def _write_marks(
 
 
 def is_file_restored(conn: RedisConnection, queue: Queue, file: str) -> bool:
-    """Return whether a file is recorded as restored. Raises like `read_restore_markers`."""
+    """Return whether a file is recorded as restored. Raises like `read_all`."""
     return execute_pipeline(conn, [("HEXISTS", queue.key(HISTORY_KEY), f"from@{file}")]) == [1]

@@ -185,7 +185,7 @@ def _suggest_merging(staging_db: int, live_db: int | None, commands: Commands) -
     if commands.address is None:  # Only a URL can select a database to restore into.
         number = str(live_db or 0)
         restore_command = commands.sturdis(
-            "queues restore", file, "--source-db", number, "--new-ids"
+            "queues restore", file, "--source-db", number, "--new-ids", "--no-pause"
         )
         return keep_together(
             make_step(
@@ -201,7 +201,14 @@ def _suggest_merging(staging_db: int, live_db: int | None, commands: Commands) -
     db = address.parse(commands.address).db if live_db is None else live_db
     export = format_db_command(commands, staging_db, "queues export", "-o", file)
     restore_command = format_db_command(
-        commands, db, "queues restore", file, "--source-db", str(staging_db), "--new-ids"
+        commands,
+        db,
+        "queues restore",
+        file,
+        "--source-db",
+        str(staging_db),
+        "--new-ids",
+        "--no-pause",
     )
     return keep_together(
         make_step(f"export the restored jobs from database {staging_db}", export),
@@ -251,7 +258,7 @@ def _diagnose_skipped_writes(activity: ServerActivity, commands: Commands) -> Di
             GRANT_ACCESS_ADVICE,
             make_step(
                 "restart the server, then add the exported jobs back",
-                commands.sturdis("queues restore", file, "--new-ids"),
+                commands.sturdis("queues restore", file, "--new-ids", "--no-pause"),
             ),
             make_step(
                 "if job IDs were reused after the server skipped the writes, repair the queues",
