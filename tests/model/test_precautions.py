@@ -36,7 +36,7 @@ from tests.support.watching import build_waiting_queue
 COMMANDS = Commands(address="redis://app@jobs:6379/2", password_file="secret")
 TARGET = "redis://app@jobs:6379 --password-file secret"
 EXPORT = f"  sturdis queues export {TARGET} --output saved-jobs.jsonl"
-RESTORE = f"  sturdis queues restore {TARGET} saved-jobs.jsonl"
+RESTORE = f"  sturdis queues restore {TARGET} saved-jobs.jsonl --no-pause"
 
 DISRUPTIVE = re.compile(
     r"\b(?:larger|paid|a|the|your|Premium) (?:plan|instance)\b(?!'s)|\b[Tt]ier\b|persistence (?!\.)"
