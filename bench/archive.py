@@ -25,7 +25,7 @@ from bench.throughput import LoadResult, has_bullmq, start_bullmq_load
 from sturdis.access.local import binaries, ports
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import segments
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model import replies
 from sturdis.model.spec import Memory, Spec

@@ -19,7 +19,7 @@ from tests.support.servers import start_server, wait_until
 from tests.support.watching import hook
 
 from bench.figures import check_at_most
-from sturdis.data.archive import segments
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 
 QUEUES = 20

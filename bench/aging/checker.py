@@ -9,7 +9,7 @@ import time
 
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.health.watch.observe.backup import summarize_backup
 from sturdis.model.target import TargetRequest
 

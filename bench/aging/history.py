@@ -19,13 +19,14 @@ from tests.support.servers import wait_until
 from bench.aging.bucket import ADDRESS, BucketRequest
 from bench.aging.deployment import JOBS, LOST_JOBS, RETENTION_DAYS, SCALE, BenchDeployment
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.exports import chains as export_chains
 from sturdis.data.archive.exports import export_creation, records, restore_testing, storage
 from sturdis.data.archive.exports.changes import ExportBaseline
-from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.layout import SegmentObject, StreamPosition
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.writer import indexer, session, succession
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceRequest

@@ -23,8 +23,9 @@ from bench.aging.deployment import (
 )
 from bench.aging.history import DAY_SECONDS, BackupHistory, ExportHistory, find_loss, restore_loss
 from bench.protect import add_children, read_cpu_seconds, read_memory_mb
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive import layout
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.status.kinds import open_backup
 
 STARTUP_SECONDS = 10
 LOAD_SECONDS = 60

@@ -52,9 +52,9 @@ _DEFINED_AS = {
     "probe": "sturdis.health.probe.run:probe",
     "repair": "sturdis.data.repair.run:repair",
     "restore": "sturdis.data.restore.run:restore",
-    "status": "sturdis.data.archive.status:status",
+    "status": "sturdis.data.archive.stream.status:status",
     "up": "sturdis.deploy.up.run:up",
-    "using_keys": "sturdis.data.archive.keys:using_keys",
+    "using_keys": "sturdis.data.archive.stores.keys:using_keys",
     "verify": "sturdis.health.verify.run:verify",
     "watch": "sturdis.queues.run:watch",
 }
@@ -62,8 +62,8 @@ _DEFINED_AS = {
 if TYPE_CHECKING:
     from sturdis.access.connect.command import call
     from sturdis.access.connect.server import at_address
-    from sturdis.data.archive.keys import using_keys
-    from sturdis.data.archive.status import status
+    from sturdis.data.archive.stores.keys import using_keys
+    from sturdis.data.archive.stream.status import status
     from sturdis.data.copy.run import copy
     from sturdis.data.repair.run import repair
     from sturdis.data.restore.plan import parse_moment

@@ -27,7 +27,7 @@ def test_taken_port_warns_about_jobs_on_the_other_server(code):
 PRINT_POINTS = """
 import sys
 from sturdis.cli.archive.results import _format_points_table
-from sturdis.data.archive.interface import RestorePointInfo
+from sturdis.data.archive.status.interface import RestorePointInfo
 columns = {"from": sys.argv[1], "to": sys.argv[2], "keys at start": "5", "segments": "9"}
 columns |= {"size": "2.9 MiB", "server": "Redis 7.4.11"}
 print(_format_points_table([RestorePointInfo(columns=columns, values={})], with_result=True))

@@ -10,8 +10,8 @@ import pytest
 from sturdis.access.bullmq.restore.plan import JobRestorePlan
 from sturdis.access.bullmq.restore_file import ExportSummary
 from sturdis.cli.restore.counts import RestoreJobCounts
-from sturdis.data.archive import restores
-from sturdis.data.archive.restores import StuckItem
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.records.restores import StuckItem
 from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.model.bullmq.queues import Queue
 from tests.support.backup_sites import ExportsEnv, StreamEnv

@@ -9,7 +9,7 @@ import ssl
 import threading
 
 from sturdis.access.connect.server import open_server
-from sturdis.data.archive.log import log
+from sturdis.data.archive.stream.log import log
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.replies import ErrorReply
 from sturdis.model.target import ClusterRequest

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.data.archive import segments
-from sturdis.data.archive.keys import using_keys
-from sturdis.data.archive.log import log
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.stores.keys import using_keys
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.log import log
 from sturdis.errors import ArchiveError
 from sturdis.model.render import metadata
 from tests.cluster import deployments

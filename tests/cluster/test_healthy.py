@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from sturdis.data.archive import segments
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from tests.cluster.applying import ApplyRunner
 from tests.cluster.deployments import RunningDeployment

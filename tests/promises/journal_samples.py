@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import bullmq
 import redis
 
-from sturdis.data.archive.segments import decompress
+from sturdis.data.archive.records.segments import decompress
 from tests.promises import jobs
 from tests.promises.build import EMBEDDED, Build
 from tests.support import SUPPORT

@@ -9,7 +9,7 @@ import yaml
 
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.records import ExportRecord
-from sturdis.data.archive.lease import ArchiverRecord
+from sturdis.data.archive.process.lease import ArchiverRecord
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.health.watch.history import HistoryDatabase
 from sturdis.health.watch.observe.observer import ActivityFile

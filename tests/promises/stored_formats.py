@@ -34,14 +34,17 @@ FIRST = "model.formats:FIRST_VERSION"
 FORMATS = {
     # Backups in both modes
     "backup-marker": Format(
-        "data.archive.segments data.archive.stores.key_periods data.archive.stream.writer.archiver",
+        "data.archive.records.segments data.archive.stores.key_periods"
+        " data.archive.stream.writer.archiver",
         {
             "marker": "data.archive.layout:ArchiveMarker",
             "keys": "data.archive.stores.key_periods:_Marker",
         },
         version="data.archive.stores.key_periods:ENCRYPTED_FORMAT",
     ),
-    "backup-lease": Format("data.archive.lease", "data.archive.lease:ArchiverRecord"),
+    "backup-lease": Format(
+        "data.archive.process.lease", "data.archive.process.lease:ArchiverRecord"
+    ),
     "backup-deployment": Format(
         "data.archive.ownership.records", "data.archive.ownership.records:DeploymentRecord"
     ),
@@ -57,21 +60,21 @@ FORMATS = {
         FIRST,
     ),
     "backup-proof": Format(
-        "data.archive.segments",
+        "data.archive.records.segments",
         "data.archive.layout:RestoreTestResult",
         "data.archive.layout:VERSION",
     ),
     "backup-restores": Format(
-        "data.archive.restores model.auto_restore",
+        "data.archive.records.restores model.auto_restore",
         {
             "auto": "model.auto_restore:AutoRestore",
-            "blocked": "data.archive.restores:_StuckItemsRecord",
-            "timeline": "data.archive.restores:Timeline",
+            "blocked": "data.archive.records.restores:_StuckItemsRecord",
+            "timeline": "data.archive.records.restores:Timeline",
         },
         FIRST,
     ),
     "backup-receipt": Format(
-        "data.archive.receipts", "data.archive.receipts:RestoreReceipt", FIRST
+        "data.archive.records.receipts", "data.archive.records.receipts:RestoreReceipt", FIRST
     ),
     # Backups in replication mode
     "backup-stream": Format(
@@ -228,7 +231,7 @@ NOT_STORED = {
     "the position of a kept copy, three numbers that its sample covers": (
         "access.local.presync_backups"
     ),
-    "a random ID, which is only compared": "data.archive.ownership.observing",
+    "a random ID, which is only compared": "data.archive.status.observing",
     "helpers that write for other modules": "model.formats access.local.files",
 }
 """The modules that encode or write data, but have no stored format, by the reason."""

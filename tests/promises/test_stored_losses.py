@@ -6,10 +6,10 @@ import pytest
 
 from sturdis.access.bullmq import history
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import receipts
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.outdated import reports
 from sturdis.data.archive.ownership.records import OWNER_OBJECT, DeploymentRecords
+from sturdis.data.archive.records import receipts
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stream.chain_start import ChainStartRecord
 from sturdis.data.archive.stream.loss.review_state import LossReview

@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from sturdis.data.archive.lease import ArchiverRecord
-from sturdis.data.archive.segments import SnapshotUpload, decompress
+from sturdis.data.archive.process.lease import ArchiverRecord
+from sturdis.data.archive.records.segments import SnapshotUpload, decompress
 from sturdis.health.watch.notify.delivery import AlertDestination
 from sturdis.health.watch.remote import snapshot, storage
 from sturdis.health.watch.remote.lease import StandbyToken, WatcherLease

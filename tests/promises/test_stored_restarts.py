@@ -5,7 +5,7 @@ import json
 import pytest
 
 from sturdis.access.bullmq import export_format
-from sturdis.data.archive import restores
+from sturdis.data.archive.records import restores
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stream.chain_start import ChainStartRecord
 from sturdis.health.watch.state import WatchState

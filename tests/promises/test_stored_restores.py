@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.data.archive import restores
+from sturdis.data.archive.records import restores
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stream.loss import review
 from tests.promises import jobs

@@ -12,8 +12,8 @@ from sturdis.cli.doctor import folding
 from sturdis.cli.doctor.report import format_report
 from sturdis.cli.shared.terminal import strip_styles
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import BackupStatus, OpenLoss
-from sturdis.data.archive.losses import short_id
+from sturdis.data.archive.records.losses import short_id
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
 from sturdis.health.doctor import archive, problems
 from sturdis.health.doctor.catalog import is_verified_setting
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis

@@ -9,11 +9,11 @@ from typing import Any
 
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import run as archive
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import SegmentObject, StreamPosition, StreamSegmentHeader
 from sturdis.data.archive.notices import MaintenanceFailed, Notice, SegmentStored
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import run as archive
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.writer import succession
 from sturdis.data.archive.stream.writer.archiver import Archiver

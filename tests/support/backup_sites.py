@@ -9,12 +9,13 @@ from contextlib import contextmanager
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.archive import downtime, segments
 from sturdis.data.archive.exports import export_creation, inventory, storage
 from sturdis.data.archive.notices import InSync
-from sturdis.data.archive.prune import remove_expired
+from sturdis.data.archive.process import downtime
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.loss import loss_detection
+from sturdis.data.archive.stream.prune import remove_expired
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 from tests import tiers

@@ -14,10 +14,10 @@ from msgspec import structs
 
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive import layout
-from sturdis.data.archive.lease import OTHER_SERVER_CODES
-from sturdis.data.archive.ownership.admission import OtherDeploymentError
-from sturdis.data.archive.ownership.observing import NAME_VARIABLE
 from sturdis.data.archive.ownership.records import read_provisional_ms
+from sturdis.data.archive.process.lease import OTHER_SERVER_CODES
+from sturdis.data.archive.startup.admission import OtherDeploymentError
+from sturdis.data.archive.status.observing import NAME_VARIABLE
 from sturdis.data.archive.stores.store import Store, exists
 from sturdis.errors import OK, OUTAGE_CODES, ArchiveError, SturdisError
 from sturdis.health.watch.alerting.protection import ProcessFailure

@@ -11,13 +11,15 @@ from msgspec import Struct, structs
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.redis import client
-from sturdis.data.archive import cost, preflight
 from sturdis.data.archive.exports.records import ExportRecord
-from sturdis.data.archive.ownership import admission, observing, records
-from sturdis.data.archive.restorability import RestoreForecast
-from sturdis.data.archive.settings import THRIFTY_FLUSH_SECONDS
+from sturdis.data.archive.ownership import records
+from sturdis.data.archive.process.settings import THRIFTY_FLUSH_SECONDS
+from sturdis.data.archive.startup import admission, preflight
+from sturdis.data.archive.status import observing
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import is_bucket, open_store
+from sturdis.data.archive.stream import cost
+from sturdis.data.archive.stream.restorability import RestoreForecast
 from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS
 from sturdis.data.restore.auto.server import require_usable
 from sturdis.errors import SturdisError

@@ -5,7 +5,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from sturdis.data.archive.settings import BackupSettings
+from sturdis.data.archive.process.settings import BackupSettings
 from sturdis.model.address import Tls
 
 ProcessState = Literal["exited", "retrying", "refused"]

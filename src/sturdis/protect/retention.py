@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 
-from sturdis.data.archive import lease
+from sturdis.data.archive.process import lease
 from sturdis.data.archive.stores.store import Store, is_unused
 from sturdis.errors import suppress_codes
 from sturdis.text import units

@@ -9,8 +9,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from sturdis.data.archive.ownership import observing
 from sturdis.data.archive.ownership.records import DeploymentRecords
+from sturdis.data.archive.status import observing
 from sturdis.errors import ArchiveError
 from tests import tiers
 from tests.support import SUPPORT

@@ -11,9 +11,9 @@ from sturdis.access.local import ports
 from sturdis.cli.protect.main import command
 from sturdis.cli.shared.options import EnvironmentOption
 from sturdis.data.archive.exports.export_creation import create_export
-from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.notices import InSync
-from sturdis.data.archive.preflight import predict_mode
+from sturdis.data.archive.process.lease import Lease
+from sturdis.data.archive.startup.preflight import predict_mode
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.health.watch.state import StateFolder, WatchState
 from sturdis.protect.options import ProtectOptions

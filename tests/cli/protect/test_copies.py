@@ -8,8 +8,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.data.archive import lease
 from sturdis.data.archive.ownership.records import OWNER_OBJECT, DeploymentRecords
+from sturdis.data.archive.process import lease
 from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
 from tests.cli.protect.environments import REFUSAL, SHARED_URL, Environment

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from sturdis.data.archive import layout, log, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import (
     Chain,
     ChainEnd,
@@ -14,8 +14,9 @@ from sturdis.data.archive.layout import (
     StreamSegmentHeader,
 )
 from sturdis.data.archive.notices import DataLossDetected, InSync
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream import retention
+from sturdis.data.archive.stream import log, retention
 from sturdis.data.archive.stream.loss import deletion_index
 from sturdis.data.archive.stream.loss.deletions import BULK_DELETION_KINDS, DeletionDetector
 from sturdis.data.archive.stream.loss.state_keys import StateKeys

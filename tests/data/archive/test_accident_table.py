@@ -8,11 +8,13 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, log, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import DataLossDetected
-from sturdis.data.archive.prune import remove_expired
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.stream import log
 from sturdis.data.archive.stream.loss import review
 from sturdis.data.archive.stream.loss.review_state import LossReview
+from sturdis.data.archive.stream.prune import remove_expired
 from tests.support.archives import wait_until_stored
 from tests.support.backup_sites import (
     HOUR_MS,

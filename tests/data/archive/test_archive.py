@@ -12,7 +12,7 @@ import pytest
 import zstandard
 
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import layout, run, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import (
     BackupInterrupted,
     BackupRecovered,
@@ -21,7 +21,9 @@ from sturdis.data.archive.notices import (
     SegmentStored,
     SnapshotStarted,
 )
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import run
 from sturdis.data.archive.stream.inventory import verify
 from sturdis.data.archive.stream.writer import succession
 from sturdis.data.archive.stream.writer.archiver import Archiver, run_in_background

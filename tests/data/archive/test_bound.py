@@ -5,9 +5,9 @@ import shlex
 
 import pytest
 
-from sturdis.data.archive.log import log
 from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.log import log
 from sturdis.model.replies import ErrorReply
 from tests.support.archives import BOUNDED, MAX_LOSS, SETTINGS, archiving, wait_until_stored
 from tests.support.backup_calls import list_chains

@@ -4,14 +4,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import BackupInterrupted, InSync
-from sturdis.data.archive.prune import prune
-from sturdis.data.archive.status import status
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import unavailable_error
 from sturdis.data.archive.stream import damage, inventory
+from sturdis.data.archive.stream.prune import prune
+from sturdis.data.archive.stream.status import status
 from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.restore import snapshot
 from sturdis.data.restore.restore_testing import run_restore_test

@@ -11,7 +11,7 @@ from sturdis.data.archive.exports.journal.segments import (
     SegmentHeader,
 )
 from sturdis.data.archive.exports.review.lookahead import compact_segments
-from sturdis.data.archive.interface import BackupStatus, OpenLoss
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
 from sturdis.data.restore.queues import offer, selection
 from sturdis.data.restore.queues.selection import DeletionCandidate
 from sturdis.errors import TargetError

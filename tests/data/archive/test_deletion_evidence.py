@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.data.archive.exports.records import ServerCounters
-from sturdis.data.archive.losses import summarize_events_since
-from sturdis.data.archive.repeat_deletions import DeletionEvidence, RestorePlacement
+from sturdis.data.archive.records.losses import summarize_events_since
+from sturdis.data.archive.stream.loss.repeat_deletions import DeletionEvidence, RestorePlacement
 from sturdis.data.restore.queues.flush_baseline import FlushBaseline
 
 TIMESTAMP = 1_700_000_000_000

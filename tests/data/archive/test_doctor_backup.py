@@ -11,10 +11,10 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.kubernetes.api import connect
 from sturdis.access.local import binaries
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import deployed
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import export_creation
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.status import deployed
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.health.doctor.archive import (
     add_backup_pod_findings,

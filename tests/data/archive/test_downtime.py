@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from sturdis.data.archive.downtime import MAX_RESTART_SECONDS, MAX_UNSEEN_SECONDS, Downtime
+from sturdis.data.archive.process.downtime import MAX_RESTART_SECONDS, MAX_UNSEEN_SECONDS, Downtime
 
 
 def build_failure(cause):

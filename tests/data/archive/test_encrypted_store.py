@@ -7,9 +7,10 @@ import tracemalloc
 
 import pytest
 
-from sturdis.data.archive import keys, layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.ownership import records
-from sturdis.data.archive.stores import age, encryption
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.stores import age, encryption, keys
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.key_periods import MAGIC
 from sturdis.data.archive.stores.opening import open_store

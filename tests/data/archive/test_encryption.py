@@ -13,14 +13,16 @@ from msgspec.structs import replace
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, lease, notices, segments
+from sturdis.data.archive import layout, notices
 from sturdis.data.archive.exports import export_creation, records
 from sturdis.data.archive.exports.run import ContinuousExporter, ExportStoredNotice
-from sturdis.data.archive.keys import using_keys
-from sturdis.data.archive.prune import DAY_MS
-from sturdis.data.archive.schedule import RestoreTestSchedule
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.process.schedule import RestoreTestSchedule
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.key_periods import MAGIC
+from sturdis.data.archive.stores.keys import using_keys
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.prune import DAY_MS
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceRequest
 from sturdis.data.restore.maintenance import run_maintenance
 from sturdis.errors import ArchiveError

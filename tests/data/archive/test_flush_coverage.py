@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import deployed
 from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.status import deployed
 from sturdis.health.doctor import ended_incidents
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.model.precautions import RESTORE_FIRST_PRECAUTION

@@ -8,7 +8,7 @@ import pytest
 
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import layout, run, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import (
     BackupInterrupted,
     BackupRecovered,
@@ -16,10 +16,12 @@ from sturdis.data.archive.notices import (
     InSync,
     SegmentStored,
 )
-from sturdis.data.archive.prune import prune
-from sturdis.data.archive.status import status
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import run
 from sturdis.data.archive.stream.key_count import is_large_drop
+from sturdis.data.archive.stream.prune import prune
+from sturdis.data.archive.stream.status import status
 from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES
 from sturdis.data.archive.stream.writer.max_loss import require_max_loss_settings
 from sturdis.data.restore.restore_testing import run_restore_test

@@ -8,8 +8,9 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, prune
+from sturdis.data.archive import layout
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import prune
 from sturdis.errors import suppress_codes
 from tests.support.archives import restored, wait_until_stored
 from tests.support.backup_sites import StreamEnv

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sturdis.data.archive.lease import Lease, read
+from sturdis.data.archive.process.lease import Lease, read
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import exists, unavailable_error
 

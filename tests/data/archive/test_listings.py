@@ -8,14 +8,15 @@ import threading
 import pytest
 
 from sturdis.access.connect.server import at_address
-from sturdis.data.archive import layout, restores, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition
 from sturdis.data.archive.notices import DataLossDetected, InSync
+from sturdis.data.archive.records import restores, segments
+from sturdis.data.archive.status.stream_backup import StreamBackup
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.listing_cache import ListingCache
 from sturdis.data.archive.stores.store import list_backup_objects
-from sturdis.data.archive.stream.backup import StreamBackup
 from sturdis.data.restore.snapshot import create_snapshot
 from sturdis.errors import ArchiveError
 from sturdis.model.auto_restore import AutoRestore

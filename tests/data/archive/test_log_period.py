@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.data.archive import log
+from sturdis.data.archive.stream import log
 from tests.support.backup_sites import StreamEnv
 from tests.support.running import sturdis
 

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.data.archive import losses
-from sturdis.data.archive.losses import EventStreamSummary, LostQueue, QueueGapComparison
+from sturdis.data.archive.records import losses
+from sturdis.data.archive.records.losses import EventStreamSummary, LostQueue, QueueGapComparison
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 

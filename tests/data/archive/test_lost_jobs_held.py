@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import DataLossDetected
-from sturdis.data.archive.prune import remove_expired
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stream.loss import snapshot_keys
+from sturdis.data.archive.stream.prune import remove_expired
 from tests.support.backup_sites import (
     HOUR_MS,
     ExportsEnv,

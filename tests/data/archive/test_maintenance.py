@@ -5,7 +5,6 @@ import urllib.request
 
 import pytest
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.notices import (
     InSync,
@@ -15,8 +14,9 @@ from sturdis.data.archive.notices import (
     ResumePosition,
     SnapshotRenewed,
 )
-from sturdis.data.archive.status import status
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.status import status
 from sturdis.data.archive.stream.writer import maintenance
 from sturdis.data.archive.stream.writer.archiver import Archiver
 from sturdis.data.archive.stream.writer.maintenance import (

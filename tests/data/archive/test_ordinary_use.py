@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.access.connect.server import at_address
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.status.kinds import open_backup
 from tests.support.backup_sites import JournalEnv, StreamEnv, build_add_script
 from tests.support.journals import JournalBackup, node_application
 from tests.support.running import run_printed_command, sturdis

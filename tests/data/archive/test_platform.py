@@ -12,15 +12,16 @@ import pytest
 from msgspec.structs import astuple
 
 from sturdis.access.connect.server import at_address
-from sturdis.data.archive import cost, heartbeat, run
 from sturdis.data.archive.exports import cost as exports_cost
 from sturdis.data.archive.exports import run as exporting
 from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, METERED_INTERVALS
 from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord, QueueCounters
 from sturdis.data.archive.exports.run import ContinuousExporter
 from sturdis.data.archive.notices import HeartbeatFailed, InSync, WaitingForLease
-from sturdis.data.archive.settings import THRIFTY_FLUSH_SECONDS
+from sturdis.data.archive.process import heartbeat
+from sturdis.data.archive.process.settings import THRIFTY_FLUSH_SECONDS
 from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stream import cost, run
 from sturdis.errors import ArchiveError
 from tests import tiers
 from tests.support.archives import archiving

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from tests.support.archives import SETTINGS, archiving, restored, wait_until_stored
 from tests.support.running import sturdis

@@ -5,15 +5,17 @@ from contextlib import closing
 import pytest
 
 from sturdis.access.connect.server import at_address
-from sturdis.data.archive import cost, layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.exports import cost as exports_cost
 from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, JournalRecorder
 from sturdis.data.archive.exports.journal.segments import JOURNAL_PREFIX
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.caching_store import ENTRY_OVERHEAD_BYTES, CachingStore
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import ExistsError
+from sturdis.data.archive.stream import cost
 from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.errors import ArchiveError
 from tests.support.archives import SETTINGS, archiving, wait_until_stored

@@ -12,8 +12,9 @@ import pytest
 from sturdis.access import temp_server
 from sturdis.access.local import binaries, memory_guard
 from sturdis.access.local.memory_guard import LIMIT_ENV_VAR, MemoryBudget, MemoryGuard
-from sturdis.data.archive import restore_memory, segments
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.process import restore_memory
+from sturdis.data.archive.records import segments
 from sturdis.errors import ServerError, UsageError
 from sturdis.model import replies, servers
 from tests.data.restore.auto_site import AutoRestoreEnv

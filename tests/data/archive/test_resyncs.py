@@ -5,8 +5,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from sturdis.data.archive import resyncs
-from sturdis.data.archive.resyncs import FIRST_DELAY_SECONDS, ResyncHistory
+from sturdis.data.archive.process import resyncs
+from sturdis.data.archive.process.resyncs import FIRST_DELAY_SECONDS, ResyncHistory
 
 pytestmark = pytest.mark.pure
 

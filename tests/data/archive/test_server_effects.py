@@ -9,8 +9,9 @@ import threading
 import pytest
 
 from sturdis.access.local import binaries, ports
-from sturdis.data.archive import layout, lease
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import BackupInterrupted, InSync, SnapshotStarted
+from sturdis.data.archive.process import lease
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import unavailable_error
 from sturdis.data.archive.stream.writer.session import MAX_PENDING_BYTES, SEGMENT_BYTES

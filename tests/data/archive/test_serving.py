@@ -7,8 +7,7 @@ import time
 
 import pytest
 
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.log import log
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import (
     InSync,
     ObjectsPruned,
@@ -16,8 +15,10 @@ from sturdis.data.archive.notices import (
     ServerRestored,
     SnapshotRenewed,
 )
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.inventory import verify
+from sturdis.data.archive.stream.log import log
 from sturdis.data.restore import serving
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address

@@ -10,7 +10,6 @@ from pyrage import x25519
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.archive import lease, schedule, segments, status
 from sturdis.data.archive.exports import export_creation, inventory
 from sturdis.data.archive.exports.run import ContinuousExporter
 from sturdis.data.archive.layout import RestoreTestResult
@@ -20,7 +19,10 @@ from sturdis.data.archive.notices import (
     ObjectsPruned,
     RestoreTestFinished,
 )
+from sturdis.data.archive.process import lease, schedule
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import status
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceRequest
 from sturdis.data.restore import points, snapshot
 from sturdis.data.restore.maintenance import run_maintenance

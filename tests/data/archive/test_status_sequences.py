@@ -11,11 +11,11 @@ from contextlib import ExitStack, closing
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import segments
 from sturdis.data.archive.notices import InSync
-from sturdis.data.archive.prune import remove_expired
-from sturdis.data.archive.status import status
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.prune import remove_expired
+from sturdis.data.archive.stream.status import status
 from sturdis.data.restore import snapshot
 from sturdis.data.restore.plan import AtTime, Latest
 from sturdis.data.restore.restore_testing import run_restore_test

@@ -9,11 +9,12 @@ import threading
 
 import pytest
 
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.keys import using_keys
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import contract
 from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.archive.stores.keys import using_keys
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import (
     ExistsError,

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from sturdis.data.archive import segments
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import fail_fast
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.s3_store import S3Store

@@ -12,8 +12,8 @@ import pytest
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import unavailable_error
 from sturdis.errors import SturdisError

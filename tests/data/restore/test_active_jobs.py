@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.status.kinds import open_backup
 from tests import tiers
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.support.servers import wait_until

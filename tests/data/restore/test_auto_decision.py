@@ -5,8 +5,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from sturdis.data.archive.interface import OpenLoss
-from sturdis.data.archive.restores import Outage, ServerContact, Timeline
+from sturdis.data.archive.records.restores import Outage, ServerContact, Timeline
+from sturdis.data.archive.status.interface import OpenLoss
 from sturdis.data.restore.auto import decision, timeline
 from sturdis.data.restore.auto.decision import DecisionContext, KeySampleSummary, ServerProcessInfo
 from sturdis.health.watch.alerting import auto_restores

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import restores
 from sturdis.data.archive.exports import inventory
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.model.auto_restore import AutoRestore
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.support.archives import SETTINGS

@@ -9,7 +9,7 @@ import pytest
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.notices import InSync
-from sturdis.data.archive.segments import parse_object
+from sturdis.data.archive.records.segments import parse_object
 from sturdis.data.archive.stores.opening import open_store
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
 from tests.support.running import error_code, extract_commands, sturdis

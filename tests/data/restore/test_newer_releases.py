@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.notices import (
     InSync,
     RestoreLimited,
     RestoreTestFinished,
     SnapshotStarted,
 )
-from sturdis.data.archive.status import status
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.status import status
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceRequest
 from sturdis.data.restore import restore_testing, run
 from sturdis.data.restore.maintenance import run_maintenance

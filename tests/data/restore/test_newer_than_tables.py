@@ -7,10 +7,10 @@ from contextlib import contextmanager
 import pytest
 
 from sturdis.access.local import binaries
-from sturdis.data.archive import segments
 from sturdis.data.archive.notices import InSync, RestoreLimited, SnapshotStarted
-from sturdis.data.archive.status import status
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.status import status
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
 from sturdis.data.restore import restore_testing, run
 from sturdis.data.restore.plan import Latest

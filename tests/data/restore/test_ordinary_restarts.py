@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.status.kinds import open_backup
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.support.archives import SETTINGS
 from tests.support.backup_sites import build_add_script, build_finish_script

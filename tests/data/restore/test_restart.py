@@ -11,8 +11,8 @@ from itertools import chain
 import pytest
 
 from sturdis.access.redis.client import RedisConnection, encode_command, execute_pipeline
-from sturdis.data.archive import status
 from sturdis.data.archive.notices import InSync, ServerRestored
+from sturdis.data.archive.stream import status
 from sturdis.data.restore import swap
 from sturdis.data.restore.fetching import strip_transactions
 from sturdis.health.doctor.observe import server as observe_server

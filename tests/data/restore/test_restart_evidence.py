@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.cli.archive.status_screen import format_status
-from sturdis.data.archive import restores
 from sturdis.data.archive.faults import BackupFault
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.model.auto_restore import AutoRestore
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.support.backup_sites import build_add_script, build_finish_script

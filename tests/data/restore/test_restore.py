@@ -12,9 +12,9 @@ import pytest
 
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import layout
-from sturdis.data.archive import run as archive_run
 from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import run as archive_run
 from sturdis.data.migrate.server import MARKER_KEY
 from sturdis.data.restore import plan, run
 from sturdis.errors import ArchiveError, DataError, SturdisError, TargetError

@@ -5,8 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.data.archive import lease
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.process import lease
 from sturdis.data.restore import run
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest

@@ -7,13 +7,14 @@ import subprocess
 import pytest
 
 from sturdis.access.local.memory_guard import LIMIT_ENV_VAR, MemoryBudget
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.dataset_sampling import find_restore_obstacle, read_dataset
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import InSync, ObjectsPruned, RestoreTestFinished
-from sturdis.data.archive.restorability import DatasetFacts, predict_restores
-from sturdis.data.archive.resyncs import FIRST_DELAY_SECONDS
+from sturdis.data.archive.process.resyncs import FIRST_DELAY_SECONDS
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import exists
+from sturdis.data.archive.stream.dataset_sampling import find_restore_obstacle, read_dataset
+from sturdis.data.archive.stream.restorability import DatasetFacts, predict_restores
 from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS, MaintenancePolicy
 from sturdis.model.address import Address
 from sturdis.model.servers import parse_server_version

@@ -2,8 +2,8 @@
 
 import pytest
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from tests import matrix
 from tests.support.archives import SETTINGS, archiving, wait_until_stored

@@ -8,7 +8,8 @@ import platformdirs
 import pytest
 
 from sturdis.access.local import archives, binary_records, data_folder
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.deploy.up.sentinel import layout as group
 from sturdis.errors import ArchiveError, FormatError

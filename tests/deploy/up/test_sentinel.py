@@ -10,9 +10,9 @@ import pytest
 
 from sturdis.access.local import binaries
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import run as archive
 from sturdis.data.archive.notices import InSync
-from sturdis.data.archive.status import wait_until_stored
+from sturdis.data.archive.stream import run as archive
+from sturdis.data.archive.stream.status import wait_until_stored
 from sturdis.data.restore import run as restore
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from sturdis.data.archive import segments
-from sturdis.data.archive.log import log
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.log import log
 from sturdis.errors import ArchiveError
 from sturdis.model import replies
 from tests.support.running import error_code, sturdis

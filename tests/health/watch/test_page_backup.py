@@ -6,9 +6,10 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, lease
+from sturdis.data.archive import layout
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.overview import BackupOverview
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.status.overview import BackupOverview
 from sturdis.health.doctor.diagnosis import Diagnoses
 from sturdis.health.doctor.notes import Note
 from sturdis.health.watch.observe import backup

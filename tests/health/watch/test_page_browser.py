@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 from msgspec.structs import replace
 
-from sturdis.data.archive.overview import BackupOverview
+from sturdis.data.archive.status.overview import BackupOverview
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.history import HOUR, MemoryReading, RoundMetrics
 from sturdis.health.watch.observe.backup import ArchiveView

@@ -7,9 +7,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.keys import using_keys
+from sturdis.data.archive import layout
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.key_periods import MAGIC
+from sturdis.data.archive.stores.keys import using_keys
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError
 from sturdis.health.watch.history import HistoryDatabase

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from sturdis.data.archive.overview import BackupOverview
+from sturdis.data.archive.status.overview import BackupOverview
 from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis, format_loss_subject
 from sturdis.health.doctor.facts import (
     ClientConnection,

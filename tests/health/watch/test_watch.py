@@ -11,9 +11,9 @@ import pytest
 from sturdis.access.bullmq import known_queues
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive.keys import using_keys
-from sturdis.data.archive.status import count_archivers
+from sturdis.data.archive.stores.keys import using_keys
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.status import count_archivers
 from sturdis.data.restore.queues.from_stream import wait_for_archiver
 from sturdis.health.doctor.observe.key_check import MAX_SMALL_SERVER_KEYS
 from sturdis.health.watch.history import HOUR

@@ -16,12 +16,12 @@ from sturdis.cli.archive.options import HEARTBEAT_ENV_VAR
 from sturdis.cli.shared.expect import load_queue_rules
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.urls import read_heartbeat_url
-from sturdis.data.archive import cost, run
 from sturdis.data.archive.exports import storage
-from sturdis.data.archive.heartbeat import HeartbeatSender
 from sturdis.data.archive.notices import InSync, Notice
-from sturdis.data.archive.settings import THRIFTY_FLUSH_SECONDS, BackupSettings
+from sturdis.data.archive.process.heartbeat import HeartbeatSender
+from sturdis.data.archive.process.settings import THRIFTY_FLUSH_SECONDS, BackupSettings
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream import cost, run
 from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
 from sturdis.data.restore.outdated.monitor import RestartMonitor
@@ -29,7 +29,7 @@ from sturdis.errors import ArchiveError, SturdisError, UsageError
 from sturdis.model.target import TargetRequest
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.ownership.keeper import OwnerKeeper
+    from sturdis.data.archive.startup.keeper import OwnerKeeper
     from sturdis.data.restore.auto.run import AutoRestorer
 
 MAX_FLUSH_SECONDS = 60.0

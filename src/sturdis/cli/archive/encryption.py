@@ -6,9 +6,9 @@ import msgspec
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import keys, lease
 from sturdis.data.archive.layout import format_time_ms
-from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.stores import encryption, key_periods, keys
 from sturdis.data.archive.stores.encryption import EncryptionCoverage, RotatedKeys
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.commands import DEFAULT_COMMANDS

@@ -15,12 +15,6 @@ from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports import cost
-from sturdis.data.archive.exports.backup import (
-    describe_contents,
-    describe_coverage,
-    describe_restore_test,
-    record_to_dict,
-)
 from sturdis.data.archive.exports.records import DELTA_FORMAT
 from sturdis.data.archive.exports.run import (
     ContinuousExporter,
@@ -30,7 +24,13 @@ from sturdis.data.archive.exports.run import (
     JobsLostNotice,
     Notice,
 )
-from sturdis.data.archive.heartbeat import HeartbeatSender, send_heartbeats
+from sturdis.data.archive.process.heartbeat import HeartbeatSender, send_heartbeats
+from sturdis.data.archive.status.exports_backup import (
+    describe_contents,
+    describe_coverage,
+    describe_restore_test,
+    record_to_dict,
+)
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
 from sturdis.model.target import TargetRequest

@@ -11,10 +11,12 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import signals
 from sturdis.cli.archive.notices import make_notice_printer
 from sturdis.cli.shared.output import Output
-from sturdis.data.archive import lease, notices
-from sturdis.data.archive.ownership import decision, observing
-from sturdis.data.archive.ownership.admission import Admission
-from sturdis.data.archive.ownership.keeper import OwnerKeeper
+from sturdis.data.archive import notices
+from sturdis.data.archive.ownership import decision
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.startup.admission import Admission
+from sturdis.data.archive.startup.keeper import OwnerKeeper
+from sturdis.data.archive.status import observing
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import OK, ArchiveError, suppress_codes

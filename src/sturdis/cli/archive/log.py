@@ -16,7 +16,7 @@ from sturdis.text import units
 from sturdis.text.redaction import redact_stored_value
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.log import LoggedCommand
+    from sturdis.data.archive.stream.log import LoggedCommand
     from sturdis.data.archive.stream.loss.deletions import DeletionEvent
     from sturdis.data.archive.stream.parsing import StreamCommand
 
@@ -59,7 +59,7 @@ def log_command(
     single line. Each line starts with the time and the position just before the command, which
     you can pass to `restore --to`.
     """
-    from sturdis.data.archive import log
+    from sturdis.data.archive.stream import log
     from sturdis.data.archive.stream.parsing import NON_WRITE_COMMANDS
 
     wants_commands = raw or job is not None or name is not None

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Sequence
 
 from sturdis.cli.shared import screen
-from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
-from sturdis.data.archive.interface import OpenLoss
-from sturdis.data.archive.restores import StuckItem
+from sturdis.data.archive.records import losses as lost_jobs
+from sturdis.data.archive.records.restores import StuckItem
+from sturdis.data.archive.status.interface import OpenLoss
 from sturdis.model.bullmq.queues import queue_to_dict
 from sturdis.text import units
 from sturdis.text.iso_times import format_utc

@@ -21,7 +21,7 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.prune import ExpiredObjects
+    from sturdis.data.archive.stream.prune import ExpiredObjects
 
 
 @click.group("archive", cls=SturdisGroup)
@@ -62,7 +62,7 @@ def status_command(output: Output, source: BackupSourceArgs) -> int:
     - In export mode, the last export is missing or the next one is overdue.
     """  # noqa: D301  click needs the real backspace character
     from sturdis.cli.archive import results as backup
-    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.archive.status.kinds import open_backup
 
     target = source.resolve_optional_server(output, "status")
     return backup.print_status(output, open_backup(source.store), target, source.store)
@@ -101,7 +101,7 @@ def accept_command(
     the restore points that contain the jobs are pruned when their retention period ends.
     """
     from sturdis.cli.archive import results as backup
-    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.archive.status.kinds import open_backup
 
     if not loss:
         backup.accept(output, open_backup(store), queue, point)
@@ -124,7 +124,7 @@ def accept_command(
 def list_command(output: Output, store: str) -> None:
     """List the time ranges that can be restored."""
     from sturdis.cli.archive import results as backup
-    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.archive.status.kinds import open_backup
 
     backup.list_points(output, open_backup(store))
 
@@ -142,7 +142,7 @@ def verify_command(output: Output, store: str) -> int:
     The exit code is 3 if no damage was found, but some files need a key that was not given.
     """
     from sturdis.cli.archive import results as backup
-    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.archive.status.kinds import open_backup
 
     return backup.verify(output, open_backup(store))
 
@@ -167,7 +167,7 @@ def prove_command(output: Output, source: BackupSourceArgs, server: str | None) 
     The result is saved for `archive status`. The exit code is 1 if the counts differ.
     """
     from sturdis.cli.archive import results as backup
-    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.archive.status.kinds import open_backup
 
     target = source.server(output, "test")
     return backup.run_restore_test(output, open_backup(source.store), target, server)
@@ -231,9 +231,9 @@ def prune_command(
     import msgspec
 
     from sturdis.cli.archive import results as backup
-    from sturdis.data.archive.kinds import open_backup
     from sturdis.data.archive.layout import format_time_ms
-    from sturdis.data.archive.prune import DAY_MS
+    from sturdis.data.archive.status.kinds import open_backup
+    from sturdis.data.archive.stream.prune import DAY_MS
 
     if (keep is None) == (days is None) or keep == 0:
         why = "exactly one of --keep and --days is required, with a value greater than zero"

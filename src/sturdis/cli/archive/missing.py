@@ -102,7 +102,7 @@ def command(
     from sturdis.cli.archive import unreadable
     from sturdis.cli.restore.queues import wait_for_archiver
     from sturdis.data.archive.advice import BackupCommandBuilder
-    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.archive.status.kinds import open_backup
     from sturdis.data.restore.queues import missing, missing_exports
 
     policy = RestorePolicy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
@@ -237,7 +237,7 @@ def _format_tables(report: "MissingJobsReport", advice: "BackupCommandBuilder") 
     from itertools import groupby
 
     from sturdis.data.archive.layout import format_time_ms
-    from sturdis.data.archive.losses import loss_command
+    from sturdis.data.archive.records.losses import loss_command
 
     for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
         since = format_time_ms(gap.since_ms)

@@ -17,7 +17,7 @@ from sturdis.errors import OutputError
 from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.cost import BackupLoadEstimate, StorageRequestCounts
+    from sturdis.data.archive.stream.cost import BackupLoadEstimate, StorageRequestCounts
 
 EVENT_NAMES: Mapping[type[Notice], str] = {
     notices.AtomicCreateUnsupported: "archive-unguarded",
@@ -89,7 +89,7 @@ def _notice_to_dict(notice: Notice) -> dict[str, object]:
 
 def cost_to_dict(estimate: "BackupLoadEstimate") -> dict[str, object]:
     """Convert a backup's estimated daily load to a JSON-serializable dict."""
-    from sturdis.data.archive.cost import round_count
+    from sturdis.data.archive.stream.cost import round_count
 
     loads = {"idle": estimate.idle, "steady": estimate.steady, "busy": estimate.busy}
     return {
@@ -115,7 +115,7 @@ def format_cost(estimate: "BackupLoadEstimate", of_each_job: int = 0) -> str:
 
 
 def _format_requests(requests: "StorageRequestCounts") -> str:
-    from sturdis.data.archive.cost import round_count
+    from sturdis.data.archive.stream.cost import round_count
 
     total = round_count(requests.total)
     return f"{total:,} storage requests (${requests.monthly_dollars:.2f} a month on S3)"

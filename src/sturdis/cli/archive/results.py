@@ -14,11 +14,11 @@ from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.cli.shared.terminal import colorize, is_terminal, strip_styles
-from sturdis.data.archive import restores
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import AcknowledgedLosses, Backup, RestorePointInfo
 from sturdis.data.archive.outdated import reports, summaries
-from sturdis.data.archive.prune import ExpiredObjects
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.status.interface import AcknowledgedLosses, Backup, RestorePointInfo
+from sturdis.data.archive.stream.prune import ExpiredObjects
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED, UsageError
 from sturdis.model.running_command import suggest_archive
 from sturdis.model.target import TargetRequest

@@ -141,7 +141,7 @@ def run_command(output: Output, /, source: BackupSourceArgs, **options: Any) -> 
     queues, but not other data.
     """
     from sturdis.cli.archive.backup_process import BackupProcess
-    from sturdis.data.archive.settings import BackupSettings
+    from sturdis.data.archive.process.settings import BackupSettings
 
     _reject_ineffective_options(options)
     settings = BackupSettings(store=source.store, **options)

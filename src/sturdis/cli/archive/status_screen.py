@@ -8,8 +8,8 @@ from sturdis.access.local import clock
 from sturdis.cli.archive import encryption, loss_screen, outdated_screen
 from sturdis.cli.shared import screen
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import Backup, BackupStatus, OpenLoss
 from sturdis.data.archive.layout import RestoreTestResult
+from sturdis.data.archive.status.interface import Backup, BackupStatus, OpenLoss
 from sturdis.data.restore.auto.decision import MAX_AGE_MS
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.commands import DEFAULT_COMMANDS

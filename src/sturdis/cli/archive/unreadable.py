@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import Backup, BackupStatus, OpenLoss
+from sturdis.data.archive.status.interface import Backup, BackupStatus, OpenLoss
 from sturdis.data.restore.queues import by_loss
 from sturdis.errors import ArchiveError, UsageError
 

@@ -89,7 +89,7 @@ def main() -> int:
 
 
 def _describe_error(error: SturdisError) -> BackupProgress:
-    from sturdis.data.archive.ownership.admission import OtherDeploymentError
+    from sturdis.data.archive.startup.admission import OtherDeploymentError
 
     state: ProcessState = "refused" if isinstance(error, OtherDeploymentError) else "exited"
     reason = redact_passwords(f"{error.what}: {error.why}")

@@ -12,7 +12,7 @@ from sturdis.cli.protect.environment import describe_misspelled_variables
 from sturdis.cli.shared.expect import collect_queue_rules
 from sturdis.cli.shared.options import ConnectionOptions
 from sturdis.cli.shared.output import Output
-from sturdis.data.archive.settings import BackupSettings
+from sturdis.data.archive.process.settings import BackupSettings
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import UsageError
 from sturdis.health.verify.memory_limit import read_env_limit

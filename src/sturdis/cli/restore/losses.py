@@ -9,7 +9,7 @@ from sturdis.cli.archive import loss_screen, outdated_screen
 from sturdis.cli.restore.result import RestoreCommandResult
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import CancelledError, Output
-from sturdis.data.archive.interface import BackupStatus, OpenLoss
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
 from sturdis.data.restore.queues import by_loss
 from sturdis.data.restore.queues.offer import RestoreOffer
 from sturdis.errors import SturdisError

@@ -333,7 +333,7 @@ def _latest_point_to_dict(output: Output, opts: RestoreOptions) -> dict[str, obj
 
 def _resolve_destination(opts: RestoreOptions) -> "RestoreDestination | SturdisError":
     """Return the destination for a full restore, or the error that prevents one."""
-    from sturdis.data.archive import segments
+    from sturdis.data.archive.records import segments
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.restore import run
 
@@ -353,7 +353,7 @@ def _find_losses(
     from sturdis.access.connect.server import at_address
     from sturdis.cli.restore.losses import LossListView
     from sturdis.data.archive.advice import BackupCommandBuilder
-    from sturdis.data.archive.kinds import open_backup
+    from sturdis.data.archive.status.kinds import open_backup
 
     try:
         server = at_address(opts.target())
@@ -378,7 +378,7 @@ def _resolve_restore_point(
     from msgspec.structs import replace
 
     from sturdis.cli.restore import point
-    from sturdis.data.archive import segments
+    from sturdis.data.archive.records import segments
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.restore import points, run
 

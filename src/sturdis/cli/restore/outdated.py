@@ -16,10 +16,10 @@ from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.output import Output, confirm
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.after_restores import summarize_restarts
-from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.outdated import checking, reports, summaries
 from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.data.archive.status.after_restores import summarize_restarts
+from sturdis.data.archive.status.interface import Backup
 from sturdis.data.restore.outdated import comparing, correcting, sources
 from sturdis.data.restore.queues.by_loss import ALL_LOSSES
 from sturdis.errors import SturdisError

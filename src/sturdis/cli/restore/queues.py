@@ -21,9 +21,10 @@ from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress
-from sturdis.data.archive import after_restores, receipts
-from sturdis.data.archive.interface import OpenLoss
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.records import receipts
+from sturdis.data.archive.status import after_restores
+from sturdis.data.archive.status.interface import OpenLoss
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.data.archive.stores.key_periods import ADD_KEY_HINT
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import times

@@ -20,11 +20,11 @@ from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.live import spinner
 from sturdis.cli.shared.output import CancelledError, Output
 from sturdis.cli.shared.progress import show_copy_progress
-from sturdis.data.archive import blocked
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import BackupStatus, OpenLoss
-from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.ownership.records import read_provisional_ms
+from sturdis.data.archive.status import blocked
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.data.restore import plan, points
 from sturdis.data.restore.queues import by_loss
 from sturdis.data.restore.queues.other_databases import find_skipped_losses

@@ -81,8 +81,9 @@ def require_own_backup(target: "TargetRequest", store: str) -> None:
         SturdisError: The server or the backup cannot be read.
     """
     from sturdis.access.connect.server import at_address
-    from sturdis.data.archive import lease, preflight
-    from sturdis.data.archive.ownership import admission, observing
+    from sturdis.data.archive.process import lease
+    from sturdis.data.archive.startup import admission, preflight
+    from sturdis.data.archive.status import observing
     from sturdis.data.archive.stores.opening import open_store
 
     server = at_address(target)

@@ -123,7 +123,7 @@ def key_option(command: Command) -> Command:
     def wrapper(
         *arguments: Any, key_files: tuple[str, ...], recipients: tuple[str, ...], **kwargs: Any
     ) -> Any:
-        from sturdis.data.archive import keys
+        from sturdis.data.archive.stores import keys
 
         ctx = click.get_current_context()
         uses_local_backup = ctx.get_parameter_source("store") is click.core.ParameterSource.DEFAULT

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from sturdis.data.archive.exports.backup import ExportsBackup
-from sturdis.data.archive.interface import Backup, RestoreTestReport
+from sturdis.data.archive.status.exports_backup import ExportsBackup
+from sturdis.data.archive.status.interface import Backup, RestoreTestReport
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.restore_testing import run_restore_test
 from sturdis.model.target import TargetRequest

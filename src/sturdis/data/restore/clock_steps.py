@@ -11,8 +11,9 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, SnapshotRecord, StreamSegmentHeader, format_time_ms
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.writer import stamps

@@ -17,8 +17,9 @@ import hiredis
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import SnapshotRecord, StreamSegment
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.translation import Translator

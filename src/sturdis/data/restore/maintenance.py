@@ -15,17 +15,18 @@ from sturdis.access import debug_log
 from sturdis.access.local import memory_guard
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import restore_memory, schedule, segments
 from sturdis.data.archive.notices import (
     MaintenanceFailed,
     ObjectsPruned,
     RestoreTestFinished,
     SnapshotRenewed,
 )
-from sturdis.data.archive.prune import remove_expired
+from sturdis.data.archive.process import restore_memory, schedule
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream.prune import remove_expired
 from sturdis.data.archive.stream.writer import merging
 from sturdis.data.archive.stream.writer.maintenance import MaintenanceRequest, MaintenanceResult
 from sturdis.data.restore import restore_testing, snapshot

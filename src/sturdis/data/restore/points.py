@@ -12,8 +12,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition, StreamSegment
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire

@@ -9,7 +9,7 @@ from pathlib import Path
 import zstandard
 
 from sturdis.access.local import memory_guard
-from sturdis.data.archive import restore_memory
+from sturdis.data.archive.process import restore_memory
 from sturdis.data.restore import fetching
 from sturdis.data.restore.fetching import DownloadResult, PointContent, ProgressCallback
 from sturdis.data.restore.queue_filter import QueueFilter, may_hold_other_data

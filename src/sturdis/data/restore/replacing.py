@@ -19,10 +19,11 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock, signals
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import layout, segments, status
+from sturdis.data.archive import layout
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream import damage, status
 from sturdis.data.restore import live, run, swap
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import LiveOffset, point_not_found_error

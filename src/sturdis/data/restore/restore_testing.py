@@ -13,12 +13,14 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
-from sturdis.data.archive import layout, lease, restore_memory, segments, status
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, RestoreTestResult, StreamPosition
+from sturdis.data.archive.process import lease, restore_memory
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream import damage, status
 from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.data.restore.fetching import ProgressCallback

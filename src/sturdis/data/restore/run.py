@@ -22,9 +22,10 @@ from sturdis.access.local.archives import KnownArchive
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
 from sturdis.access.temp_server import DISABLE_DEFAULT_USER_ARGS, ServerExitedError
-from sturdis.data.archive import lease, segments
 from sturdis.data.archive.layout import Chain
-from sturdis.data.archive.restore_memory import build_restore_memory_error
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.process.restore_memory import build_restore_memory_error
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import limits
 from sturdis.data.archive.stream.damage import recording_damage

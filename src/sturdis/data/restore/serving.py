@@ -19,8 +19,6 @@ from sturdis.access.connect.server import locate
 from sturdis.access.local.listeners import LimitedHandler, LimitedServer
 from sturdis.access.redis import rewrite
 from sturdis.access.redis.client import RedisConnection, encode_command, execute_pipeline
-from sturdis.data.archive import segments
-from sturdis.data.archive.downtime import Downtime
 from sturdis.data.archive.notices import (
     Notice,
     ObjectsPruned,
@@ -30,12 +28,14 @@ from sturdis.data.archive.notices import (
     ServerRestored,
     SnapshotRenewed,
 )
-from sturdis.data.archive.prune import remove_expired
+from sturdis.data.archive.process.downtime import Downtime
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.damage import recording_damage
 from sturdis.data.archive.stream.primary import ReplicationConnection
+from sturdis.data.archive.stream.prune import remove_expired
 from sturdis.data.archive.stream.writer import replicas
 from sturdis.data.archive.stream.writer.archiver import Archiver
 from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS

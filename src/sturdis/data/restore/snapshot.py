@@ -14,9 +14,9 @@ from msgspec import Struct
 from sturdis.access.local import signals
 from sturdis.access.local.aof_guard import iter_chunks
 from sturdis.access.local.temporary import temporary_folder
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain, SnapshotRecord, StreamPosition, StreamSegment
-from sturdis.data.archive.segments import SnapshotUpload
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.records.segments import SnapshotUpload
 from sturdis.data.archive.stores.store import Store, exists
 from sturdis.data.archive.stream.primary import ReplicationConnection
 from sturdis.data.restore.fetching import INCREMENT_FILENAME, ProgressCallback

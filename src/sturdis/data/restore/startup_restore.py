@@ -5,8 +5,8 @@ from pathlib import Path
 
 from sturdis.access.local import aof_guard, archives, data_folder, members
 from sturdis.access.local.archives import KnownArchive
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import list_backup_objects
 from sturdis.data.archive.stream import damage

@@ -24,8 +24,8 @@ from sturdis.access.local import (
 )
 from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.metrics.endpoint import MetricsEndpoint
-from sturdis.data.archive.keys import get_key_files, get_recipients
 from sturdis.data.archive.notices import Notice
+from sturdis.data.archive.stores.keys import get_key_files, get_recipients
 from sturdis.deploy.up import databases, readback
 from sturdis.deploy.up.host import ServerRunner
 from sturdis.deploy.up.request import UpRequest
@@ -332,7 +332,7 @@ def _open_archive_store(request: UpRequest, folder: DataFolder) -> "Store | None
     """
     if request.archive is None:
         return None
-    from sturdis.data.archive import segments
+    from sturdis.data.archive.records import segments
     from sturdis.data.archive.stores.opening import open_store
 
     store = open_store(request.archive)

@@ -11,14 +11,15 @@ from sturdis.access.local import clock
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import keys, status
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
 from sturdis.data.archive.faults import BackupFault
-from sturdis.data.archive.interface import BackupStatus, OpenLoss
-from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.outdated.summaries import RestartSummary
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
+from sturdis.data.archive.status.kinds import open_backup
+from sturdis.data.archive.stores import keys
 from sturdis.data.archive.stores.opening import is_bucket
+from sturdis.data.archive.stream import status
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.health.doctor import ended_incidents
@@ -96,7 +97,7 @@ def add_backup_pod_findings(
     `infos` has the master's INFO, without which no incident counts as over.
     """
     from sturdis.access.kubernetes.pod_problems import container_statuses
-    from sturdis.data.archive import deployed
+    from sturdis.data.archive.status import deployed
 
     if not spec.archive.store:
         steps = (

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
-from sturdis.data.archive.interface import OpenLoss
-from sturdis.data.archive.losses import accept_command, build_target_address, loss_command
+from sturdis.data.archive.records.losses import accept_command, build_target_address, loss_command
+from sturdis.data.archive.status.interface import OpenLoss
 from sturdis.health.doctor.diagnosis import LOSS_TITLE, BackedUpLoss, Diagnosis, format_loss_subject
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.precautions import RESTART_PRECAUTION

@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import errors
-from sturdis.data.archive.overview import BackupOverview
+from sturdis.data.archive.status.overview import BackupOverview
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.notes import Note
 from sturdis.model.auto_restore import AutoRestore

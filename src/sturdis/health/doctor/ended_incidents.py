@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from sturdis.data.archive.advice import build_list_losses_command
-from sturdis.data.archive.interface import BackupStatus
+from sturdis.data.archive.status.interface import BackupStatus
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import restarts

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from sturdis.access.deadline import start_call
 from sturdis.access.redis.bounded import BoundedSocket
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.keys import suggest_key_options
 from sturdis.data.archive.stores import fail_fast
+from sturdis.data.archive.stores.keys import suggest_key_options
 from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, UsageError
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, apply_ignore_rules
 from sturdis.health.doctor.observe.routine import DoctorSession

@@ -6,7 +6,7 @@ import pytest
 
 from sturdis.access.connect.server import at_address
 from sturdis.data.archive.exports import records
-from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.errors import UNDETERMINED
 from tests.support.backup_sites import ExportsEnv
 

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.data.archive.exports import export_creation, inventory, restore_testing, storage
-from sturdis.data.archive.exports.backup import ExportsBackup
 from sturdis.data.archive.exports.changes import ExportBaseline
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.run import JobsLostNotice
 from sturdis.data.archive.layout import EXPORTS_MARKER, format_time_ms
+from sturdis.data.archive.status.exports_backup import ExportsBackup
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.restore import plan

@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.archive import blocked, restores, segments
 from sturdis.data.archive.exports import export_creation, inventory, storage
 from sturdis.data.archive.exports.changes import ExportBaseline
 from sturdis.data.archive.exports.export_creation import create_export
 from sturdis.data.archive.exports.restore_testing import run_restore_test
-from sturdis.data.archive.keys import using_keys
 from sturdis.data.archive.layout import RestoreTestResult
+from sturdis.data.archive.records import restores, segments
+from sturdis.data.archive.status import blocked
+from sturdis.data.archive.stores.keys import using_keys
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.bullmq.queues import Queue
 from tests.support.journals import JournalBackup

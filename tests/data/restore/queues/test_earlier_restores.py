@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import receipts
+from sturdis.data.archive.records import receipts
 from sturdis.data.ledger import rollbacks
 from sturdis.errors import OK, UNDETERMINED
 from tests.support.backup_sites import (

@@ -11,10 +11,10 @@ import pytest
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.connect.server import at_address
-from sturdis.data.archive import evictions
 from sturdis.data.archive.exports import export_creation
 from sturdis.data.archive.exports.changes import ExportBaseline
-from sturdis.data.archive.interface import OpenLoss
+from sturdis.data.archive.status import evictions
+from sturdis.data.archive.status.interface import OpenLoss
 from sturdis.model.bullmq.queues import Queue
 from tests import tiers
 from tests.support import SUPPORT

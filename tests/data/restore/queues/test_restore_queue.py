@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import SegmentObject, StreamPosition
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.loss import deletion_index, deletions
 from sturdis.model.address import Address

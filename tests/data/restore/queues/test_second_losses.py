@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import receipts
 from sturdis.data.archive.layout import format_time_ms
-from sturdis.data.archive.losses import RestoreMarkers, short_id
+from sturdis.data.archive.records import receipts
+from sturdis.data.archive.records.losses import RestoreMarkers, short_id
 from sturdis.errors import OK, UNDETERMINED
 from tests.support.backup_sites import ExportsEnv, JournalEnv, build_add_script, build_finish_script
 from tests.support.damaged_flows import requeue_orphans, undo_repair

@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive import segments
 from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stream.writer import link_guard
 from sturdis.data.archive.stream.writer.replicas import SourceSelector
 from sturdis.errors import OK, UNDETERMINED

@@ -9,9 +9,10 @@ from contextlib import closing, suppress
 from itertools import chain
 from typing import IO
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.exports import deltas
-from sturdis.data.archive.segments import CHUNK_SIZE, DOWNLOAD_CONCURRENCY
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.records.segments import CHUNK_SIZE, DOWNLOAD_CONCURRENCY
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
 

@@ -1,12 +1,6 @@
 """Estimate the Redis commands and storage requests used in export mode."""
 
 from sturdis.access.bullmq.waiting import BLOCK_MS
-from sturdis.data.archive.cost import (
-    TOKEN_READS_PER_DAY,
-    BackupLoadEstimate,
-    DailyCount,
-    StorageRequestCounts,
-)
 from sturdis.data.archive.exports.journal.change_poller import COUNT_INTERVAL_SECONDS
 from sturdis.data.archive.exports.journal.recorder import (
     DEFAULT_INTERVALS,
@@ -16,6 +10,12 @@ from sturdis.data.archive.exports.journal.recorder import (
 from sturdis.data.archive.exports.journal.segments import HEARTBEAT_SECONDS
 from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS
 from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
+from sturdis.data.archive.stream.cost import (
+    TOKEN_READS_PER_DAY,
+    BackupLoadEstimate,
+    DailyCount,
+    StorageRequestCounts,
+)
 
 DAY_MS = 86_400_000
 

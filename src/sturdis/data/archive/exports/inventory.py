@@ -15,8 +15,6 @@ from msgspec.structs import replace
 from sturdis.access.bullmq.export_format import ORPHANED
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
-from sturdis.data.archive import lease, segments
-from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import records, retention, storage
 from sturdis.data.archive.exports.chain_reader import ChainReader
@@ -34,10 +32,17 @@ from sturdis.data.archive.exports.records import (
 from sturdis.data.archive.exports.review.lag import BackupCoverage
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
-from sturdis.data.archive.lease import ArchiverRecord
-from sturdis.data.archive.prune import ExpiredObjects, group_undecryptable, withhold_if_provisional
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.process.lease import ArchiverRecord
+from sturdis.data.archive.records import losses as lost_jobs
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption, key_periods, listings
 from sturdis.data.archive.stores.store import ExistsError, Store, exists
+from sturdis.data.archive.stream.prune import (
+    ExpiredObjects,
+    group_undecryptable,
+    withhold_if_provisional,
+)
 from sturdis.errors import ArchiveError
 from sturdis.model.closed_losses import ClosedLoss
 from sturdis.text import units

@@ -11,7 +11,7 @@ from sturdis.access.bullmq.export_format import QueueRecord
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.data.archive.exports import chains, deltas, records, storage
 from sturdis.data.archive.exports.records import ExportRecord
-from sturdis.data.archive.segments import CHUNK_SIZE, SnapshotUpload
+from sturdis.data.archive.records.segments import CHUNK_SIZE, SnapshotUpload
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
 from sturdis.text.logs import Logger

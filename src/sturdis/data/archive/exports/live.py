@@ -19,8 +19,8 @@ from sturdis.data.archive.exports.records import (
     QueueCounters,
     ServerCounters,
 )
-from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.pairing import DatabasePairing, ServerIdentity, pair_databases
+from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.errors import TargetError
 from sturdis.model import slots
 from sturdis.model.address import Sentinels

@@ -10,12 +10,12 @@ from sturdis.access.bullmq import scripts
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import lease
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import ExportRecord
+from sturdis.data.archive.process import lease
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
 

@@ -12,10 +12,11 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from sturdis.data.archive import layout, losses
+from sturdis.data.archive import layout
 from sturdis.data.archive.exports.settled import SettledJobs
-from sturdis.data.archive.losses import RestartDataState
 from sturdis.data.archive.pairing import ServerIdentity
+from sturdis.data.archive.records import losses
+from sturdis.data.archive.records.losses import RestartDataState
 from sturdis.model import formats
 from sturdis.model.bullmq import events
 from sturdis.model.bullmq.expectations import Expectations

@@ -13,11 +13,12 @@ from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import restore_memory, segments
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.export_creation import Checkpoint
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
+from sturdis.data.archive.process import restore_memory
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, ServerError
 from sturdis.model import servers

@@ -22,7 +22,7 @@ from sturdis.access.metrics.archive import (
     LAST_RESTORE_TEST_TIME,
 )
 from sturdis.access.metrics.samples import MetricSample
-from sturdis.data.archive import notices, restore_memory, schedule
+from sturdis.data.archive import notices
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import export_creation, inventory, restore_testing
 from sturdis.data.archive.exports.changes import ExportBaseline
@@ -32,7 +32,8 @@ from sturdis.data.archive.exports.journal.recorder import (
     JournalRecorder,
 )
 from sturdis.data.archive.exports.records import ExportRecord
-from sturdis.data.archive.lease import Lease
+from sturdis.data.archive.process import restore_memory, schedule
+from sturdis.data.archive.process.lease import Lease
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.writer.maintenance import (

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import export_format
 from sturdis.access.bullmq.export_format import BadLineError, QueueRecord
-from sturdis.data.archive import layout, lease, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.exports import deltas
 from sturdis.data.archive.exports.chain_reader import ChainReader
 from sturdis.data.archive.exports.journal.segments import JOURNAL_PREFIX
@@ -38,6 +38,8 @@ from sturdis.data.archive.exports.records import (
     parse_delta_name,
 )
 from sturdis.data.archive.layout import EXPORTS_MARKER
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import ExistsError, Store, list_backup_objects

@@ -17,7 +17,7 @@ from sturdis.access.bullmq.export_format import (
     get_held_fields,
     get_priority,
 )
-from sturdis.data.archive.losses import digest
+from sturdis.data.archive.records.losses import digest
 from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
 

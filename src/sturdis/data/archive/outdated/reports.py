@@ -11,9 +11,10 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, restores
-from sturdis.data.archive.losses import short_id
+from sturdis.data.archive import layout
 from sturdis.data.archive.outdated.differences import Difference, QueueItem
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.records.losses import short_id
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError

@@ -7,9 +7,9 @@ from msgspec import Struct
 
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.layout import format_time_ms
-from sturdis.data.archive.losses import build_target_address
 from sturdis.data.archive.outdated.differences import Difference
 from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.data.archive.records.losses import build_target_address
 from sturdis.model import address
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands

@@ -12,9 +12,10 @@ from typing import TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.ownership import decision
 from sturdis.data.archive.ownership.decision import DeploymentIdentity, OwnershipVerdict
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store, require_writable
 from sturdis.errors import ArchiveError, suppress_codes

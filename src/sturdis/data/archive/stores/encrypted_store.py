@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.keys import EncryptionKeys
 from sturdis.data.archive.stores import age, key_periods
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.key_periods import MAGIC, KeyPeriod
+from sturdis.data.archive.stores.keys import EncryptionKeys
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.errors import ArchiveError, suppress_codes
 

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.keys import KEY_ENV_VAR, KEY_FILE_ENV_VAR, EncryptionKeys
+from sturdis.data.archive.stores.keys import KEY_ENV_VAR, KEY_FILE_ENV_VAR, EncryptionKeys
 from sturdis.errors import ArchiveError
 from sturdis.model import formats
 from sturdis.text import units

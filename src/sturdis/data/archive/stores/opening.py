@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from urllib.parse import unquote, urlsplit
 
-from sturdis.data.archive import keys
+from sturdis.data.archive.stores import keys
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import UsageError
 from sturdis.text.logs import Logger

@@ -5,8 +5,9 @@ from collections.abc import Mapping
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, SnapshotRecord, StreamPosition
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import rollbacks
 

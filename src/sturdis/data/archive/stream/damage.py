@@ -13,8 +13,9 @@ from contextlib import contextmanager, suppress
 import msgspec
 from msgspec import Struct
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import Store

@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, ChainEnd, SegmentObject, StreamPosition
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.opening import open_store

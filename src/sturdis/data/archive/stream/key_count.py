@@ -12,8 +12,8 @@ from msgspec import UNSET, UnsetType
 
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.primary import count_keys
 from sturdis.errors import SturdisError

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
 from sturdis.access.local import binaries
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain, RestoreTestResult, SnapshotRecord
 from sturdis.data.archive.notices import InSync, Notice, RestoreLimited, SnapshotStarted
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, DataError
 from sturdis.model import servers

@@ -11,9 +11,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
-from sturdis.data.archive.interface import OpenLoss
-from sturdis.data.archive.losses import RestartDataState
-from sturdis.data.archive.restores import Outage
+from sturdis.data.archive.records.losses import RestartDataState
+from sturdis.data.archive.records.restores import Outage
+from sturdis.data.archive.status.interface import OpenLoss
 from sturdis.data.ledger.rollbacks import EMPTY_AOF_BYTES, UPTIME_ERROR_MS
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.text import units

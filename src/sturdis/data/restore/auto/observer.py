@@ -9,9 +9,9 @@ from sturdis.access.connect import failover
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import restores
-from sturdis.data.archive.kinds import open_backup
-from sturdis.data.archive.restores import Timeline
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.records.restores import Timeline
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore.auto import decision, timeline
 from sturdis.data.restore.auto import server as live

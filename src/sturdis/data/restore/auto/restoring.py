@@ -17,9 +17,10 @@ from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import blocked, restores
-from sturdis.data.archive.interface import Backup, OpenLoss
-from sturdis.data.archive.restores import Outage
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.records.restores import Outage
+from sturdis.data.archive.status import blocked
+from sturdis.data.archive.status.interface import Backup, OpenLoss
 from sturdis.data.restore.auto import decision, files
 from sturdis.data.restore.auto import server as live
 from sturdis.data.restore.auto.decision import ServerProcessInfo

@@ -12,15 +12,17 @@ from msgspec.structs import replace
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
-from sturdis.data.archive import blocked, notices, restores
+from sturdis.data.archive import notices
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports.run import ExportStoredNotice, JobsLostNotice
-from sturdis.data.archive.interface import Backup, OpenLoss
-from sturdis.data.archive.kinds import open_backup
-from sturdis.data.archive.losses import build_target_address, loss_command
 from sturdis.data.archive.ownership.decision import DeploymentIdentity
 from sturdis.data.archive.ownership.records import DeploymentRecord
-from sturdis.data.archive.restores import Outage
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.records.losses import build_target_address, loss_command
+from sturdis.data.archive.records.restores import Outage
+from sturdis.data.archive.status import blocked
+from sturdis.data.archive.status.interface import Backup, OpenLoss
+from sturdis.data.archive.status.kinds import open_backup
 from sturdis.data.archive.stores import listings
 from sturdis.data.restore.auto import decision, restoring, timeline
 from sturdis.data.restore.auto import jobs as lost_jobs

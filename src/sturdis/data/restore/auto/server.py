@@ -9,8 +9,8 @@ from sturdis.access.local import clock
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
-from sturdis.data.archive.restores import Outage
+from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
+from sturdis.data.archive.records.restores import Outage
 from sturdis.data.ledger import rollbacks
 from sturdis.data.restore.auto.decision import KeySampleSummary, ServerProcessInfo
 from sturdis.errors import SturdisError, TargetError, UsageError

@@ -6,7 +6,7 @@ server responds while the backup is behind, or if no backup process is polling.
 
 from msgspec.structs import replace
 
-from sturdis.data.archive.restores import Outage, ServerContact, Timeline
+from sturdis.data.archive.records.restores import Outage, ServerContact, Timeline
 from sturdis.data.restore.auto.decision import MAX_RESTARTS, ServerProcessInfo
 
 

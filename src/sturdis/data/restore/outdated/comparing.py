@@ -18,9 +18,7 @@ from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import losses
 from sturdis.data.archive.exports import live
-from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.outdated import checking, reports
 from sturdis.data.archive.outdated.differences import (
     Difference,
@@ -29,6 +27,8 @@ from sturdis.data.archive.outdated.differences import (
     QueueItem,
 )
 from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.data.archive.records import losses
+from sturdis.data.archive.status.interface import Backup
 from sturdis.data.ledger import rollbacks
 from sturdis.data.restore.outdated import sources
 from sturdis.data.restore.outdated.queue_set import QueueSet, open_queue_set

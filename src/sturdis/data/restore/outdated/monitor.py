@@ -16,12 +16,12 @@ from sturdis.data.archive import notices
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import live
 from sturdis.data.archive.exports.run import ExportStoredNotice
-from sturdis.data.archive.interface import Backup
-from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.outdated import checking, reports, summaries
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.archive.outdated.summaries import RestartSummary
-from sturdis.data.archive.prune import DAY_MS
+from sturdis.data.archive.status.interface import Backup
+from sturdis.data.archive.status.kinds import open_backup
+from sturdis.data.archive.stream.prune import DAY_MS
 from sturdis.data.ledger import rollbacks
 from sturdis.errors import SturdisError, TargetError, suppress_codes
 from sturdis.model.bullmq.queues import Queue

@@ -14,14 +14,14 @@ from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import losses, segments
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.journal import segments as journal
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.exports.review.period import Period
-from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.data.archive.records import losses, segments
+from sturdis.data.archive.status.interface import Backup
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import lines, table

@@ -6,8 +6,8 @@ is a snapshot plus the continuous stream after it.
 
 from collections.abc import Iterator, Sequence
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from sturdis.data.archive import evictions
 from sturdis.data.archive.faults import UNREADABLE_FAULT_CODES
-from sturdis.data.archive.interface import BackupStatus, OpenLoss
+from sturdis.data.archive.status import evictions
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues.outcomes import QueueRestoreRequest
 from sturdis.errors import ArchiveError, UsageError

@@ -15,11 +15,11 @@ from sturdis.access.local import clock
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import receipts
 from sturdis.data.archive.exports import live
 from sturdis.data.archive.exports.records import ServerCounters
-from sturdis.data.archive.losses import RestoreMarkers
-from sturdis.data.archive.receipts import QueueReceipt, RestoreReceipt
+from sturdis.data.archive.records import receipts
+from sturdis.data.archive.records.losses import RestoreMarkers
+from sturdis.data.archive.records.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import rollbacks
 from sturdis.data.restore.queues.flush_baseline import FlushBaseline

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.pairing import ServerIdentity, pair_databases
-from sturdis.data.archive.status import check_status
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent
+from sturdis.data.archive.stream.status import check_status
 from sturdis.data.restore import points, times
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import (

@@ -15,7 +15,7 @@ from sturdis.access.bullmq.rules import RESTORABLE_DECISIONS, RestorePolicy
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
-from sturdis.data.archive import segments
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from sturdis.data.archive.interface import BackupStatus, OpenLoss
-from sturdis.data.archive.losses import restore_command
+from sturdis.data.archive.records.losses import restore_command
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
 from sturdis.errors import SturdisError, UsageError
 
 MAX_QUIET_LOSSES_SHOWN = 3

@@ -6,8 +6,8 @@ from msgspec import Struct
 
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import Backup
-from sturdis.data.archive.losses import loss_command
+from sturdis.data.archive.records.losses import loss_command
+from sturdis.data.archive.status.interface import Backup
 from sturdis.data.restore.queues.outcomes import MAX_ITEMS_SHOWN, QueueRestoreRequest
 from sturdis.errors import SturdisError
 from sturdis.model.bullmq.queues import Queue, queue_to_dict

@@ -23,7 +23,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, retention
 from sturdis.data.archive.exports.records import QueueCounters, event_order
 from sturdis.data.archive.layout import StreamSegment
-from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
+from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.overwrites import StrandedJob
 from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_units

@@ -9,7 +9,7 @@ from sturdis.access.bullmq import history
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.interface import Backup, BackupKind
+from sturdis.data.archive.status.interface import Backup, BackupKind
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.queues.from_exports import ExportsSource
 from sturdis.data.restore.queues.from_stream import StreamSource

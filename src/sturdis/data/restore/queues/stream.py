@@ -23,8 +23,9 @@ from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import layout, losses, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, StreamSegment
+from sturdis.data.archive.records import losses, segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store

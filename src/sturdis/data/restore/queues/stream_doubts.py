@@ -6,8 +6,8 @@ from itertools import pairwise
 
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.rules import extract_deferred_job
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.data.archive.stream.loss import flushes

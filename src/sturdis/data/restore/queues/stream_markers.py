@@ -8,14 +8,14 @@ from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import restored_jobs
-from sturdis.data.archive.losses import RestoreMarkers
-from sturdis.data.archive.repeat_deletions import (
+from sturdis.data.archive.records.losses import RestoreMarkers
+from sturdis.data.archive.stream.loss import restored_jobs
+from sturdis.data.archive.stream.loss.repeat_deletions import (
     DeletionEvidence,
     RestorePlacement,
     iter_written_jobs,
 )
-from sturdis.data.archive.restored_jobs import JobHashes, RestoredJob
+from sturdis.data.archive.stream.loss.restored_jobs import JobHashes, RestoredJob
 from sturdis.data.restore.queues.earlier_restores import could_have_started
 from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.job_records import DeletedJob

@@ -6,8 +6,8 @@ from contextlib import ExitStack
 from sturdis.access.local import archives, members
 from sturdis.access.local.data_folder import AOF_FOLDER
 from sturdis.access.metrics.samples import MetricSample
-from sturdis.data.archive import segments
 from sturdis.data.archive.notices import Notice
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.replicas import ReplicaSelector
 from sturdis.deploy.up.archiving import run_archiver

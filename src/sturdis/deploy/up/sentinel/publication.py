@@ -7,7 +7,7 @@ from msgspec import structs
 
 from sturdis.access.local import members, server_registry
 from sturdis.access.local.ports import LOOPBACK
-from sturdis.data.archive.keys import get_key_files, get_recipients
+from sturdis.data.archive.stores.keys import get_key_files, get_recipients
 from sturdis.deploy.up import deployment
 from sturdis.deploy.up.request import UpRequest
 from sturdis.deploy.up.sentinel.group import LocalSentinelGroup

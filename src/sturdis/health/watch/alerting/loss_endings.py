@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.data.archive.losses import exclude_auto_restored
+from sturdis.data.archive.records.losses import exclude_auto_restored
 from sturdis.health.doctor.diagnosis import LOSS_TITLE, BackedUpLoss, Diagnosis, format_loss_subject
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.auto_restores import (

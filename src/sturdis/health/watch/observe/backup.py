@@ -7,11 +7,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, lease, losses, restores, routine
+from sturdis.data.archive import layout
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
-from sturdis.data.archive.interface import DeletionSearchResult, OpenLoss
-from sturdis.data.archive.kinds import open_backup
-from sturdis.data.archive.overview import BackupOverview
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.records import losses, restores
+from sturdis.data.archive.status import routine
+from sturdis.data.archive.status.interface import DeletionSearchResult, OpenLoss
+from sturdis.data.archive.status.kinds import open_backup
+from sturdis.data.archive.status.overview import BackupOverview
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.data.archive.stream.loss import deletions

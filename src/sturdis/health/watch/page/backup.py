@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from sturdis.data.archive.overview import BackupOverview
+from sturdis.data.archive.status.overview import BackupOverview
 from sturdis.health.watch.page.markup import UNKNOWN_HTML, render_tag
 from sturdis.health.watch.view import WatchView
 from sturdis.text.units import format_duration, human_bytes

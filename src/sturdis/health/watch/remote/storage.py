@@ -5,7 +5,8 @@ from typing import TypeVar
 
 from msgspec import Struct
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError, suppress_codes

@@ -15,7 +15,7 @@ from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports.live import extract_replication_ids, may_evict_jobs
-from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
+from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.events import TERMINAL_EVENTS

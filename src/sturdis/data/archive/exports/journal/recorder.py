@@ -26,7 +26,6 @@ from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import ClosedByServerError, RefusedError, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import notices
-from sturdis.data.archive.downtime import Downtime
 from sturdis.data.archive.exports.journal import capture, segments
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.change_poller import ChangePoller, JobCountTracker
@@ -39,6 +38,7 @@ from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS, SegmentUploader
 from sturdis.data.archive.exports.live import read_counters, read_run_ids
 from sturdis.data.archive.exports.records import ExportRecord
+from sturdis.data.archive.process.downtime import Downtime
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError, TargetError
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot

@@ -18,7 +18,7 @@ from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.local import clock
 from sturdis.data.archive import layout
 from sturdis.data.archive.exports.records import parse_time
-from sturdis.data.archive.segments import DOWNLOAD_CONCURRENCY, SnapshotUpload, decompress
+from sturdis.data.archive.records.segments import DOWNLOAD_CONCURRENCY, SnapshotUpload, decompress
 from sturdis.data.archive.stores import key_periods, listings
 from sturdis.data.archive.stores.store import Store, list_after
 from sturdis.errors import suppress_codes

@@ -23,7 +23,7 @@ from sturdis.data.archive.exports.review.lag import BackupCoverage
 from sturdis.data.archive.exports.review.open_losses import OpenLosses
 from sturdis.data.archive.exports.review.period import Period
 from sturdis.data.archive.exports.review.recording import DeletionWriter, order_deletions
-from sturdis.data.archive.losses import RestartDataState
+from sturdis.data.archive.records.losses import RestartDataState
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import causes, events, schedulers
 from sturdis.data.ledger.causes import DeletionKind

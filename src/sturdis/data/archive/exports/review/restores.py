@@ -10,13 +10,13 @@ from functools import cached_property
 
 from sturdis.access.bullmq import history
 from sturdis.access.bullmq.history import RestoredBatch
-from sturdis.data.archive import receipts
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import ExportQueueState
 from sturdis.data.archive.exports.review.open_losses import OpenLosses
 from sturdis.data.archive.exports.review.period import Period
-from sturdis.data.archive.losses import RestoreMarkers, parse_restore_marker
-from sturdis.data.archive.receipts import QueueReceipt, RestoreReceipt
+from sturdis.data.archive.records import receipts
+from sturdis.data.archive.records.losses import RestoreMarkers, parse_restore_marker
+from sturdis.data.archive.records.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.restores import Restore, RestoredJob, enter_restore

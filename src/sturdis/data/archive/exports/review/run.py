@@ -34,7 +34,7 @@ from sturdis.data.archive.exports.review.lookahead import read_segments
 from sturdis.data.archive.exports.review.open_losses import OpenLosses
 from sturdis.data.archive.exports.review.period import Period, QueueChangedError
 from sturdis.data.archive.exports.review.restores import RestoreFinder
-from sturdis.data.archive.receipts import RestoreReceipt
+from sturdis.data.archive.records.receipts import RestoreReceipt
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import table
 from sturdis.data.ledger.queues import QueueHistory

@@ -11,9 +11,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, losses, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, StreamSegment
-from sturdis.data.archive.losses import (
+from sturdis.data.archive.records import losses, segments
+from sturdis.data.archive.records.losses import (
     SINGLE_QUEUE_CAUSES,
     LossCause,
     LostQueue,

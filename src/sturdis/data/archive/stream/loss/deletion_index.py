@@ -14,8 +14,9 @@ from contextlib import suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, StreamSegment
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import deletions

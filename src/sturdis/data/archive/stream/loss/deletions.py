@@ -17,7 +17,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
+from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.stream.parsing import (
     DELETE_COMMANDS,
     WriteCommand,

@@ -9,8 +9,8 @@ import time
 from collections.abc import Iterator
 from itertools import takewhile
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain, StreamSegment
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.inventory import ArchivedChain

@@ -12,15 +12,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from sturdis.data.archive import losses
-from sturdis.data.archive.losses import (
+from sturdis.data.archive.records import losses
+from sturdis.data.archive.records.losses import (
     RESTORE_MARKERS_SUFFIX,
     EventId,
     EventStreamSummary,
     LostQueue,
     QueueGapComparison,
 )
-from sturdis.data.archive.repeat_deletions import (
+from sturdis.data.archive.stream.loss.repeat_deletions import (
     DeletionEvidence,
     RestorePlacement,
     iter_written_jobs,

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from sturdis.data.archive.losses import (
+from sturdis.data.archive.records.losses import (
     RESTORE_MARKERS_SUFFIX,
     LostQueue,
 )

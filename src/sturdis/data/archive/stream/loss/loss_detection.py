@@ -14,10 +14,11 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from sturdis.data.archive import layout, losses, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain
-from sturdis.data.archive.losses import LossCause, StreamLoss
 from sturdis.data.archive.notices import DataLossDetected
+from sturdis.data.archive.records import losses, segments
+from sturdis.data.archive.records.losses import LossCause, StreamLoss
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from sturdis.access.bullmq import history
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import losses
-from sturdis.data.archive.losses import QuietLoss
+from sturdis.data.archive.records import losses
+from sturdis.data.archive.records.losses import QuietLoss
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue, queue_from_base

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator
 from itertools import chain as joined
 from typing import Generic, Protocol, TypeVar
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain, StreamPosition, StreamSegment
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import snapshot_keys
 from sturdis.data.archive.stream.loss.snapshot_keys import SnapshotKey

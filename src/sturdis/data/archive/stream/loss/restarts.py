@@ -1,14 +1,14 @@
 """Find evidence of whether a restart rolled back the queues that have no events.
 
-See data/archive/rollbacks.py for the rules that both backup modes share.
+See data/ledger/rollbacks.py for the rules that both backup modes share.
 """
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
-from sturdis.data.archive.losses import QueueGapComparison, StreamLoss
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.records.losses import QueueGapComparison, StreamLoss
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.chain_start import ChainStartRecord

@@ -12,9 +12,11 @@ from contextlib import closing, suppress
 
 from msgspec import Struct
 
-from sturdis.data.archive import layout, lease, losses, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain
-from sturdis.data.archive.losses import (
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.records import losses, segments
+from sturdis.data.archive.records.losses import (
     SINGLE_QUEUE_CAUSES,
     StreamLoss,
 )

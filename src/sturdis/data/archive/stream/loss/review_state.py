@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from sturdis.data.archive.losses import (
+from sturdis.data.archive.records.losses import (
     QuietLoss,
     StreamLoss,
 )

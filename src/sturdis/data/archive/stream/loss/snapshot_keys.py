@@ -4,7 +4,7 @@ import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
-from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX, EventId
+from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX, EventId
 from sturdis.model.bullmq.layout import may_be_job_key
 from sturdis.model.rdb import layouts, packed, records, streaming, templates, values
 from sturdis.model.rdb.encoding import read_length, read_string

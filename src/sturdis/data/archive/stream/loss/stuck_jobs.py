@@ -6,7 +6,7 @@ An orphan has lost its list or sorted set. A childless parent has lost its set o
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 
-from sturdis.data.archive.losses import LostQueue, RestoreMarkers
+from sturdis.data.archive.records.losses import LostQueue, RestoreMarkers
 from sturdis.data.archive.stream.loss.deletions import (
     CHILDREN_SUFFIX,
     UNFINISHED_KEYS,

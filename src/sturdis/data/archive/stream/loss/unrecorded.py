@@ -12,9 +12,9 @@ from sturdis.access.bullmq import reader
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
-from sturdis.data.archive import restored_jobs, segments
 from sturdis.data.archive.layout import Chain
-from sturdis.data.archive.losses import (
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.records.losses import (
     RESTORE_MARKERS_SUFFIX,
     EventId,
     EventStreamSummary,
@@ -24,7 +24,7 @@ from sturdis.data.archive.losses import (
 )
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import job_inventory
+from sturdis.data.archive.stream.loss import job_inventory, restored_jobs
 from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
 from sturdis.data.archive.stream.loss.replay import ChainReplay
 from sturdis.errors import ArchiveError

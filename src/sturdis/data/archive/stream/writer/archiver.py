@@ -11,13 +11,14 @@ from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
 from sturdis.access.local import allocator
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import (
     ArchiverFailed,
     AtomicCreateUnsupported,
     ResumePosition,
 )
-from sturdis.data.archive.resyncs import ResyncHistory
+from sturdis.data.archive.process.resyncs import ResyncHistory
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption, listing_cache, listings
 from sturdis.data.archive.stores.store import ExistsError, supports_atomic_create
 from sturdis.data.archive.stream import damage

@@ -6,16 +6,16 @@ from collections.abc import Callable, Mapping, Sequence
 from threading import Event
 from typing import TYPE_CHECKING
 
-from sturdis.data.archive import resyncs
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.layout import Chain
-from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.notices import (
     BackupInterrupted,
     BackupRecovered,
     Notice,
     ResumePosition,
 )
+from sturdis.data.archive.process import resyncs
+from sturdis.data.archive.process.lease import Lease
 from sturdis.data.archive.stores.caching_store import CachingStore
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import stale_snapshot
@@ -31,7 +31,7 @@ from sturdis.model import liveness
 from sturdis.model.address import Address
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.downtime import Downtime
+    from sturdis.data.archive.process.downtime import Downtime
 
 SEGMENT_INTERVAL_SECONDS = 1.0
 """Segment upload interval in seconds while the server is receiving writes."""

@@ -8,10 +8,12 @@ from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.access.redis import client, connection_errors
-from sturdis.data.archive import layout, resyncs, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, StreamPosition
 from sturdis.data.archive.notices import ResumePosition, SnapshotStarted
-from sturdis.data.archive.segments import SnapshotUpload
+from sturdis.data.archive.process import resyncs
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.records.segments import SnapshotUpload
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import require_writable
 from sturdis.data.archive.stream.chain_start import ChainStartRecord, has_kept_running

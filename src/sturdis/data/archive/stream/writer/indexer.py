@@ -12,8 +12,9 @@ from threading import Event, Thread
 
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, StreamSegment
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import deletion_index, overwrites
 from sturdis.data.archive.stream.loss.deletion_index import ANY_PREFIX, DeletedJobCounter, IndexPart

@@ -7,8 +7,9 @@ import math
 import time
 from collections.abc import Callable, Mapping
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, StreamPosition
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.listing_cache import ListingCache
 from sturdis.data.archive.stores.store import Store

@@ -5,8 +5,9 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, SegmentObject
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, suppress_codes

@@ -17,7 +17,6 @@ import msgspec
 from msgspec import Struct, field
 
 from sturdis.access.local import clock
-from sturdis.data.archive import restore_memory, resyncs, schedule, segments
 from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.notices import (
     MaintenanceFailed,
@@ -28,6 +27,8 @@ from sturdis.data.archive.notices import (
     ResumePosition,
     SnapshotRenewed,
 )
+from sturdis.data.archive.process import restore_memory, resyncs, schedule
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.writer.archiver import Archiver
 from sturdis.errors import ArchiveError, SturdisError

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from sturdis.access.local import clock
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.writer.leftovers import LeftoverRemover, find_leftovers
 from sturdis.errors import ArchiveError

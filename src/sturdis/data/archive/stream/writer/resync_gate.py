@@ -8,7 +8,7 @@ from threading import Event
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import resyncs
+from sturdis.data.archive.process import resyncs
 from sturdis.data.archive.stores.store import PROBE_NAME, Store
 from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
 from sturdis.errors import ArchiveError

@@ -17,15 +17,15 @@ from msgspec import UNSET, Struct
 from sturdis.access import deadline
 from sturdis.access.local import clock
 from sturdis.access.redis import connection_errors
-from sturdis.data.archive import segments
-from sturdis.data.archive.downtime import Downtime
 from sturdis.data.archive.layout import (
     SegmentObject,
     StreamPosition,
     StreamSegmentHeader,
 )
-from sturdis.data.archive.lease import other_writer_error
 from sturdis.data.archive.notices import InSync, ResumePosition, SegmentStored
+from sturdis.data.archive.process.downtime import Downtime
+from sturdis.data.archive.process.lease import other_writer_error
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.key_count import KeyCountSampler

@@ -12,7 +12,6 @@ from threading import Event
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import segments
 from sturdis.data.archive.layout import (
     SEGMENT_SUFFIX,
     Chain,
@@ -20,8 +19,9 @@ from sturdis.data.archive.layout import (
     StreamPosition,
     StreamSegmentHeader,
 )
-from sturdis.data.archive.lease import WATCH_SECONDS, other_writer_error
 from sturdis.data.archive.notices import ResumePosition
+from sturdis.data.archive.process.lease import WATCH_SECONDS, other_writer_error
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import ExistsError, Store, list_after
 from sturdis.data.archive.stream import wire
 from sturdis.errors import ArchiveError, suppress_codes

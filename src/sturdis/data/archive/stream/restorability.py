@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 
 from sturdis.access.local.memory_guard import MemoryBudget
-from sturdis.data.archive import restore_memory
+from sturdis.data.archive.process import restore_memory
 from sturdis.data.archive.stream import limits
 from sturdis.model import servers
 from sturdis.model.rdb import downgrade

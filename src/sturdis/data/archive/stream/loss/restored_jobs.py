@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from sturdis.access.bullmq import events, reader
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
-from sturdis.data.archive.losses import EventId, EventStreamSummary, summarize_events_since
+from sturdis.data.archive.records.losses import EventId, EventStreamSummary, summarize_events_since
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.data.archive.interface import OpenLoss
 from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.status.interface import OpenLoss
 from sturdis.text import units
 
 STREAM_EVICTION_KIND = "deletion or eviction"

@@ -10,8 +10,8 @@ from sturdis.access.bullmq import search
 from sturdis.access.local import binaries, memory_guard
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
-from sturdis.data.archive import restore_memory
-from sturdis.data.archive.restorability import DatasetFacts, predict_restores
+from sturdis.data.archive.process import restore_memory
+from sturdis.data.archive.stream.restorability import DatasetFacts, predict_restores
 from sturdis.errors import AccessError, ArchiveError, ServerError, TargetError
 from sturdis.model import servers
 from sturdis.model.address import Address

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.layout import EXPORTS_MARKER
+from sturdis.data.archive.status.interface import Backup
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.opening import open_store
 
@@ -17,9 +17,9 @@ def open_backup(address: str, key_files: Sequence[str] = ()) -> Backup:
     """
     store = open_store(address, key_files)
     if stores.exists(store, EXPORTS_MARKER):
-        from sturdis.data.archive.exports.backup import ExportsBackup
+        from sturdis.data.archive.status.exports_backup import ExportsBackup
 
         return ExportsBackup(store)
-    from sturdis.data.archive.stream.backup import StreamBackup
+    from sturdis.data.archive.status.stream_backup import StreamBackup
 
     return StreamBackup(store, address)

@@ -14,15 +14,13 @@ from sturdis.access.local import binaries, memory_guard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import backlog
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.cost import BackupLoadEstimate
-from sturdis.data.archive.dataset_sampling import find_restore_obstacle, read_dataset
+from sturdis.data.archive import layout
 from sturdis.data.archive.exports import cost as export_cost
 from sturdis.data.archive.exports import export_creation, restore_testing
 from sturdis.data.archive.exports import run as export_run
 from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, METERED_INTERVALS
 from sturdis.data.archive.exports.records import ExportRecord
-from sturdis.data.archive.restorability import RestoreForecast, predict_restores
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
@@ -34,7 +32,10 @@ from sturdis.data.archive.stores.store import (
     unavailable_error,
 )
 from sturdis.data.archive.stream import limits, stale_snapshot
+from sturdis.data.archive.stream.cost import BackupLoadEstimate
+from sturdis.data.archive.stream.dataset_sampling import find_restore_obstacle, read_dataset
 from sturdis.data.archive.stream.primary import ReplicationConnection
+from sturdis.data.archive.stream.restorability import RestoreForecast, predict_restores
 from sturdis.data.archive.stream.writer import succession
 from sturdis.errors import ArchiveError, ServerError, TargetError
 from sturdis.model import providers, servers

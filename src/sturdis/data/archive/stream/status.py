@@ -15,12 +15,14 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.access.redis import backlog, client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import layout, lease, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import Chain, RestoreTestResult
-from sturdis.data.archive.lease import ArchiverRecord
-from sturdis.data.archive.losses import QuietLoss
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.process.lease import ArchiverRecord
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.records.losses import QuietLoss
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store, list_backup_objects

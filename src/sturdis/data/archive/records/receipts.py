@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.losses import digest
-from sturdis.data.archive.restores import encode_record, read_record
+from sturdis.data.archive.records.losses import digest
+from sturdis.data.archive.records.restores import encode_record, read_record
 from sturdis.data.archive.stores.store import PROBE_NAME, Store
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats

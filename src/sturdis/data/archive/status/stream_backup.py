@@ -16,11 +16,15 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import evictions, lease, routine, run, segments
-from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.after_restores import add_restore_history
-from sturdis.data.archive.interface import (
+from sturdis.data.archive.layout import Chain, StreamSegment, format_time_ms
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.records import losses as lost_jobs
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.records.losses import SINGLE_QUEUE_CAUSES, QuietLoss
+from sturdis.data.archive.status import evictions, routine
+from sturdis.data.archive.status.after_restores import add_restore_history
+from sturdis.data.archive.status.interface import (
     KEPT_FOR_LOSS_MESSAGE,
     QUIET_LOSS_MESSAGE,
     AcknowledgedLosses,
@@ -33,23 +37,21 @@ from sturdis.data.archive.interface import (
     RestorePointInfo,
     StatusPurpose,
 )
-from sturdis.data.archive.layout import Chain, StreamSegment, format_time_ms
-from sturdis.data.archive.losses import SINGLE_QUEUE_CAUSES, QuietLoss
-from sturdis.data.archive.prune import DAY_MS, ExpiredObjects, prune
-from sturdis.data.archive.status import (
-    StreamStatus,
-    belongs_to_server,
-    check_status,
-    suggest_cluster_backup,
-)
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream import damage, inventory
+from sturdis.data.archive.stream import damage, inventory, run
 from sturdis.data.archive.stream.inventory import ArchivedChain, ChainVerification
 from sturdis.data.archive.stream.loss import deletions, flushes, quiet, unrecorded
 from sturdis.data.archive.stream.loss.chain_review import MAX_QUIET_LOSSES
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.prune import DAY_MS, ExpiredObjects, prune
+from sturdis.data.archive.stream.status import (
+    StreamStatus,
+    belongs_to_server,
+    check_status,
+    suggest_cluster_backup,
+)
 from sturdis.model.closed_losses import FlushCoverage
 from sturdis.model.facts import Unavailable
 from sturdis.text import units

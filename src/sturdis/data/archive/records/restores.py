@@ -11,8 +11,9 @@ from typing import Literal, TypeVar
 from msgspec import Struct
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.losses import digest
+from sturdis.data.archive import layout
+from sturdis.data.archive.records import segments
+from sturdis.data.archive.records.losses import digest
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import ExistsError, Store

@@ -6,9 +6,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.ownership import records as owner_records
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.opening import open_store

@@ -14,14 +14,16 @@ from msgspec.structs import replace
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock, signals
-from sturdis.data.archive import evictions, lease, routine
-from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.after_restores import add_restore_history
 from sturdis.data.archive.exports import inventory, records, storage
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.exports.review.lag import LAG_REASONS
-from sturdis.data.archive.interface import (
+from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.records import losses as lost_jobs
+from sturdis.data.archive.status import evictions, routine
+from sturdis.data.archive.status.after_restores import add_restore_history
+from sturdis.data.archive.status.interface import (
     KEPT_FOR_LOSS_MESSAGE,
     QUIET_LOSS_MESSAGE,
     AcknowledgedLosses,
@@ -35,9 +37,8 @@ from sturdis.data.archive.interface import (
     RestoreTestReport,
     StatusPurpose,
 )
-from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
-from sturdis.data.archive.prune import DAY_MS, ExpiredObjects
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.prune import DAY_MS, ExpiredObjects
 from sturdis.model.bullmq.queues import queue_to_dict
 from sturdis.model.closed_losses import FlushCoverage
 from sturdis.model.target import TargetRequest

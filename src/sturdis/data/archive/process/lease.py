@@ -14,11 +14,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, schedule, segments
-from sturdis.data.archive.downtime import MAX_UNSEEN_SECONDS
+from sturdis.data.archive import layout
 from sturdis.data.archive.notices import MaintenanceFailed
-from sturdis.data.archive.resyncs import ResyncHistory
-from sturdis.data.archive.schedule import RestoreTestSchedule
+from sturdis.data.archive.process import schedule
+from sturdis.data.archive.process.downtime import MAX_UNSEEN_SECONDS
+from sturdis.data.archive.process.resyncs import ResyncHistory
+from sturdis.data.archive.process.schedule import RestoreTestSchedule
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, SturdisError, suppress_codes

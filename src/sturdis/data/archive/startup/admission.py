@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RefusedError
-from sturdis.data.archive.ownership import decision, fingerprints, observing, records, rendezvous
+from sturdis.data.archive.ownership import decision, fingerprints, records, rendezvous
 from sturdis.data.archive.ownership.decision import (
     DeploymentIdentity,
     OwnerAnswer,
@@ -17,6 +17,7 @@ from sturdis.data.archive.ownership.decision import (
     OwnershipVerdict,
 )
 from sturdis.data.archive.ownership.records import DeploymentRecord, DeploymentRecords
+from sturdis.data.archive.status import observing
 from sturdis.data.archive.stores import listing_cache, listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, TargetError, suppress_codes
@@ -134,7 +135,7 @@ class Admission:
         )
 
     def _require_same_address(self) -> None:
-        from sturdis.data.archive import preflight
+        from sturdis.data.archive.startup import preflight
         from sturdis.data.archive.stream.primary import ReplicationConnection
 
         try:

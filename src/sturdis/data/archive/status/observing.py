@@ -12,9 +12,10 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock, files, server_registry
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import layout, segments
-from sturdis.data.archive.lease import Lease
+from sturdis.data.archive import layout
 from sturdis.data.archive.ownership.decision import DeploymentIdentity
+from sturdis.data.archive.process.lease import Lease
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store, exists
 from sturdis.data.archive.stream.writer import succession
 from sturdis.data.ledger import rollbacks

@@ -10,11 +10,11 @@ from sturdis.access.kubernetes import streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
-from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.archive.layout import RestoreTestResult
-from sturdis.data.archive.losses import format_advice
 from sturdis.data.archive.outdated.summaries import RestartSummary
-from sturdis.data.archive.stream.backup import as_loss
+from sturdis.data.archive.records.losses import format_advice
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
+from sturdis.data.archive.status.stream_backup import as_loss
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
 from sturdis.model.closed_losses import ClosedLoss, FlushCoverage
 from sturdis.model.facts import Unavailable

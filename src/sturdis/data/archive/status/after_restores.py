@@ -8,11 +8,12 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import scripts
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
-from sturdis.data.archive import blocked, restores
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.interface import BackupStatus, OpenLoss, StatusPurpose
 from sturdis.data.archive.outdated import checking, reports, summaries
 from sturdis.data.archive.ownership import records
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.status import blocked
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss, StatusPurpose
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
 from sturdis.model.provisional import CONFIRMATION_HINT, PROVISIONAL_REASON

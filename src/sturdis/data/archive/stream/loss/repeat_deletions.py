@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from sturdis.data.archive.losses import EventId, EventStreamSummary, RestoreMarkers
+from sturdis.data.archive.records.losses import EventId, EventStreamSummary, RestoreMarkers
 from sturdis.model.bullmq.identity import get_scheduler_prefix
 
 _POSITION_FIELD = re.compile(rb"after (\d+)-(\d+)@.+")

@@ -2,8 +2,8 @@
 
 from msgspec import Struct
 
-from sturdis.data.archive import lease
 from sturdis.data.archive.ownership import records
+from sturdis.data.archive.process import lease
 from sturdis.data.archive.stream.writer import (
     archiver_state,
     indexer,

@@ -15,8 +15,8 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import restores
-from sturdis.data.archive.restores import StuckItem
+from sturdis.data.archive.records import restores
+from sturdis.data.archive.records.restores import StuckItem
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.problems import ProblemKind
@@ -103,7 +103,7 @@ def record(store: Store, conn: RedisConnection, checked: StuckCheckResult) -> No
 
 def _is_other_server(store: Store, conn: RedisConnection) -> bool:
     """Return whether a server is known not to be the one that was backed up last."""
-    from sturdis.data.archive.ownership import observing
+    from sturdis.data.archive.status import observing
 
     source = observing.read_source(store)
     info = client.info(conn)

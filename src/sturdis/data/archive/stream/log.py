@@ -10,8 +10,9 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, segments
+from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, StreamSegment
+from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store

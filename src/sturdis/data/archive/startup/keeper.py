@@ -15,9 +15,10 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RefusedError
 from sturdis.data.archive.notices import InSync
-from sturdis.data.archive.ownership import decision, fingerprints, observing, records, rendezvous
+from sturdis.data.archive.ownership import decision, fingerprints, records, rendezvous
 from sturdis.data.archive.ownership.decision import DeploymentIdentity, OwnershipVerdict
 from sturdis.data.archive.ownership.records import DeploymentRecord, DeploymentRecords, merge_ids
+from sturdis.data.archive.status import observing
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError
 

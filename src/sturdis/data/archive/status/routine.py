@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from functools import lru_cache
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.interface import BackupStatus, StatusPurpose
+from sturdis.data.archive.status.interface import BackupStatus, StatusPurpose
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.listing_cache import CachedListing, ListingCache
 from sturdis.data.archive.stores.store import Store

@@ -11,10 +11,7 @@ from msgspec import structs
 from sturdis.access.connect import failover
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
-from sturdis.data.archive import lease, losses, segments
 from sturdis.data.archive.advice import BackupCommandBuilder
-from sturdis.data.archive.dataset_sampling import find_restore_obstacle
-from sturdis.data.archive.heartbeat import HeartbeatSender, send_heartbeats
 from sturdis.data.archive.notices import (
     AtomicCreateUnsupported,
     EncryptionEnabled,
@@ -22,16 +19,20 @@ from sturdis.data.archive.notices import (
     PruningScheduled,
     WaitingForLease,
 )
-from sturdis.data.archive.status import (
-    suggest_cluster_backup,
-)
+from sturdis.data.archive.process import lease
+from sturdis.data.archive.process.heartbeat import HeartbeatSender, send_heartbeats
+from sturdis.data.archive.records import losses, segments
 from sturdis.data.archive.stores import listing_cache, listings
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store, is_unused
 from sturdis.data.archive.stream import stale_snapshot
+from sturdis.data.archive.stream.dataset_sampling import find_restore_obstacle
 from sturdis.data.archive.stream.limits import add_limit_notices
 from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.status import (
+    suggest_cluster_backup,
+)
 from sturdis.data.archive.stream.writer.archiver import Archiver
 from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceScheduler

@@ -15,14 +15,14 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
-from sturdis.data.archive.losses import RestartDataState, exclude_auto_restored, short_id
 from sturdis.data.archive.outdated.summaries import RestartSummary
-from sturdis.data.archive.overview import BackupOverview
-from sturdis.data.archive.prune import ExpiredObjects
-from sturdis.data.archive.restores import StuckItem
+from sturdis.data.archive.records.losses import RestartDataState, exclude_auto_restored, short_id
+from sturdis.data.archive.records.restores import StuckItem
+from sturdis.data.archive.status.overview import BackupOverview
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent
+from sturdis.data.archive.stream.prune import ExpiredObjects
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.expectations import DRAIN_OPERATIONS
 from sturdis.model.bullmq.queues import Queue

@@ -1,0 +1,1 @@
+"""What the backup processes of both modes share: settings, the lease and the schedule."""

@@ -1,0 +1,1 @@
+"""Opens a backup of either mode, and reports its status and its source."""
