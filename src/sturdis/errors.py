@@ -77,6 +77,7 @@ CODES: Mapping[str, str] = {
     "target.nearly_full": "the server is so full that reading could make it evict jobs",
     "target.rewrite_failed": "the AOF rewrite failed",
     "target.in_use": "the server to restore into has keys or clients",
+    "target.changed": "a queue changed between the plan and the restore",
     "target.not_healed": "the server still refuses writes",
     "archive.store": "the backup location is unreachable or denies access",
     "archive.none": "there is no backup at this location",

@@ -13,7 +13,7 @@ from sturdis.access.bullmq.export_format import FixLine, encode
 from sturdis.access.bullmq.restore import run
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore.destination import BATCH_SIZE
-from sturdis.access.bullmq.restore.job_comparison import Review
+from sturdis.access.bullmq.restore.job_comparison import VerdictHook
 from sturdis.access.bullmq.restore.plan import JobRestorePlan
 from sturdis.access.bullmq.restore.run import JobRestoreResult
 from sturdis.access.bullmq.restore.targets import (
@@ -41,7 +41,7 @@ def restore(
     source_db: int | None = None,
     batch: int = BATCH_SIZE,
     after_restart: bool = False,
-    review: Review | None = None,
+    review: VerdictHook | None = None,
     planned: JobRestorePlan | None = None,
 ) -> JobRestoreResult:
     """Restore a file's jobs and undo its recorded repairs. See `JobRestoreOptions` for the flags.

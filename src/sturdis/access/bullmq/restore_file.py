@@ -84,6 +84,8 @@ class ExportSummary(Struct):
     started: str = ""
     """The time at which `queues export` started."""
     settings: dict[Queue, QueueLine] = field(default_factory=dict)
+    last_events: dict[Queue, str] = field(default_factory=dict)
+    """The event at which each queue was exported, or empty if the file has several exports."""
     schedulers: int = 0
     parent_queues: set[Queue] = field(default_factory=set)
     """The queues of the saved jobs' parents."""
@@ -173,6 +175,8 @@ def add_to_summary(saved: ExportSummary, line: ExportLine | QueueRecord, offset:
             _add_kept(saved, queue, line, offset)
         case QueueLine():
             saved.settings[queue], saved.releases[queue] = line, line.major
+            if saved.last_events.setdefault(queue, line.last_event) != line.last_event:
+                saved.last_events[queue] = ""
             saved.last_ids[queue] = max(saved.last_ids[queue], line.last_id)
         case SchedulerLine():
             saved.schedulers += 1

@@ -210,12 +210,14 @@ def _format_report(
     losses = (f"{loss}: {loss.format_advice(*advice_args)}" for loss in report.losses)
     saved_hint = ""
     if report.saved is not None:
+        # The file does not record these verdicts, so its restore would pause every queue.
+        options = () if any(outcome.jobs["unknown"] for outcome in outcomes) else ("--no-pause",)
         saved_hint = screen.format_suggestion(
             f"Saved {units.pluralize(report.saved, 'job')}, "
             "with schedulers and settings. To restore "
             "them, run:",
             get_commands_for(get_commands().address or "ADDRESS").sturdis(
-                "queues restore", str(export)
+                "queues restore", str(export), *options
             ),
         )
     return screen.join_sections(

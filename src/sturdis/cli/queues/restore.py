@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     help="Restore the readable jobs from a damaged or incomplete file.",
 )
 @click.option(
-    "--again", is_flag=True, help="Restore jobs even if they may have run since they were exported."
+    "--again", is_flag=True, help="Also restore jobs that were restored before, or removed since."
 )
 @click.option(
     "--pause/--no-pause",
@@ -80,6 +80,7 @@ def restore(
 
     Exit code: 1 if a clean, remove or repair could not be fully undone.
     """
+    from sturdis.access.bullmq.export_format import FULL_EXPORT_REASON
     from sturdis.access.bullmq.restore.targets import map_destinations
     from sturdis.access.bullmq.restore_file import read_summary
     from sturdis.cli.restore import jobs as restore_jobs
@@ -108,7 +109,7 @@ def restore(
             saved=export,
             repeat=typed,
         )
-        if export.is_from_server:
+        if FULL_EXPORT_REASON in export.reasons:
             choice = QueueRestoreOptions(pause=options["pause"], release=version, again=allow_rerun)
             origin = review_export_file(origin, file, server, choice)
         choices = restore_jobs.JobRestoreArgs(
@@ -174,10 +175,8 @@ def _iter_database_notes(
 
 
 def _iter_notes(export: "ExportSummary", *, allow_rerun: bool) -> "Iterator[str]":
-    from sturdis.access.bullmq.export_format import FULL_EXPORT_REASON, NON_REMOVING_REASONS
+    from sturdis.access.bullmq.export_format import NON_REMOVING_REASONS
 
-    if FULL_EXPORT_REASON in export.reasons and (allow_rerun or not export.is_from_server):
-        yield "Jobs that finished after the export and were then removed will run again."
     if export.reasons.intersection(NON_REMOVING_REASONS):
         outcome = (
             "they may run twice" if allow_rerun else "they are skipped to avoid running them twice"

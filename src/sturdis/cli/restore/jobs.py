@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.restore import plan as planning
 from sturdis.access.bullmq.restore.conflicts import Conflict
-from sturdis.access.bullmq.restore.job_comparison import Review
+from sturdis.access.bullmq.restore.job_comparison import VerdictHook
 from sturdis.access.bullmq.restore.plan import DATA_LOSS_REASONS, FailedChild, JobRestorePlan
 from sturdis.access.bullmq.restore.run import JobRestoreResult
 from sturdis.access.bullmq.restore.targets import JobRestoreOptions
@@ -32,7 +32,6 @@ from sturdis.model.bullmq.text import escape_unprintable
 from sturdis.model.command_line import CommandLine
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands, escape_positionals
 from sturdis.model.pod_caller import format_state_path
-from sturdis.model.running_command import suggest
 from sturdis.queues import restore
 from sturdis.text import units
 from sturdis.text.pasteable import COMMAND_INDENT
@@ -71,6 +70,8 @@ class RestoreOrigin:
     """Called after the user confirms and before the first job is written."""
     closing: Sequence[str] = ()
     """Notes appended to the result."""
+    if_stopped: Sequence[str] = ()
+    """Notes to print if the restore fails or is interrupted after `prepare`."""
     again: bool = False
     """Whether to restore jobs even if they may have run since they were saved."""
     skipped: int = 0
@@ -87,8 +88,8 @@ class RestoreOrigin:
     """The job count shown for this loss in the list of losses."""
     recording: Callable[[RedisConnection], AbstractContextManager[object]] = nullcontext
     """Returns the context in which the jobs are written."""
-    review: Review | None = None
-    complete: Callable[[RedisConnection, JobRestorePlan, "RestoreOrigin"], "RestoreOrigin"] = (
+    review: VerdictHook | None = None
+    with_plan: Callable[[RedisConnection, JobRestorePlan, "RestoreOrigin"], "RestoreOrigin"] = (
         lambda _link, _plan, origin: origin
     )
     """Returns the origin with the notes and hooks that depend on the plan."""
@@ -143,7 +144,7 @@ def perform_restore(
     with ExitStack() as stack:
         with _connect(server) as conn, live.spinner("Comparing the jobs with the server"):
             plan = stack.enter_context(planning.plan_restore(conn, path, saved, options))
-            origin = origin.complete(conn, plan, origin)
+            origin = origin.with_plan(conn, plan, origin)
         return _carry_out(
             output, server, path, plan, origin=origin, choices=choices, options=options
         )
@@ -244,9 +245,14 @@ def _restore(
 
         if not plan.is_empty:
             origin.prepare(conn)
-        result = restore.restore(
-            conn, path, plan.saved, record_progress, planned=plan, **asdict(options)
-        )
+        try:
+            result = restore.restore(
+                conn, path, plan.saved, record_progress, planned=plan, **asdict(options)
+            )
+        except BaseException:
+            if origin.if_stopped:
+                output.text(format_notes(origin.if_stopped), err=True)
+            raise
         origin.conclude(conn)
         return result
 
@@ -314,10 +320,8 @@ def iter_plan_notes(
     else:
         yield from _describe_extra_items(plan)
     for queue in plan.pauses:
-        yield (
-            f"{queue} will be paused, as it was before. Use `{suggest('queues resume')}` to "
-            "resume it."
-        )
+        yield f"{queue} will be paused, as it was before. To resume it, run:"
+        yield f"  {queue_command(commands, 'resume', queue)}"
     if plan.saved.fixes:
         fixes = pluralize(plan.saved.fixes, "fix", "fixes")
         yield f"{fixes} will be undone, unless that was done already or the jobs have run."

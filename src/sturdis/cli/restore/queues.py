@@ -53,6 +53,8 @@ from sturdis.text.iso_times import format_utc
 ExcludedLossFinder = Callable[[Collection[Queue]], Sequence[OtherDatabaseLoss]]
 """A callable that takes the restored queues and returns the losses in excluded databases."""
 
+_EXPORT_FILE_FIELDS = ("may_have_run", "removed", "paused_queues")
+
 _OUTCOME_MESSAGES = {
     "ran": "Skipping {} that already ran.",
     "expired": "Skipping {} that had finished, and that the queue has since removed.",
@@ -280,7 +282,8 @@ def build_origin(
     """Return the headings, notes and JSON fields that the backup adds to a restore's output."""
     store = request.store
     pause_notes = [*_iter_pause_notes(found.outcomes, request.options)]
-    closing_notes = [*pause_notes, *(_describe_pauses(found.outcomes, server) if server else ())]
+    resume_notes = [*_describe_pauses(found.outcomes, server)] if server else []
+    closing_notes = [*pause_notes, *resume_notes]
     missing = [*_describe_unwritable_jobs(found, store), *_describe_excluded_losses(left_out)]
     if missing:
         closing_notes.append(
@@ -310,6 +313,7 @@ def build_origin(
         prepare=partial(pauses.pause_queues, outcomes=found.outcomes),
         conclude=partial(mark_restored, outcomes=found.outcomes),
         closing=closing_notes,
+        if_stopped=resume_notes,
         skipped=_count_already_restored(found),
         again=any(outcome.has_repeats for outcome in found.outcomes),
     )
@@ -322,26 +326,39 @@ def review_export_file(
     options: QueueRestoreOptions,
 ) -> restore_jobs.RestoreOrigin:
     """Return an origin that skips the finished jobs of an export, and pauses for the unsure."""
-    is_source = origin.saved is not None and origin.saved.servers == {server.name}
-    review = ExportFileReview(options, is_source=is_source)
+    review = ExportFileReview(options)
 
-    def complete(
+    def add_pauses(
         conn: RedisConnection, plan: JobRestorePlan, origin: restore_jobs.RestoreOrigin
     ) -> restore_jobs.RestoreOrigin:
-        review.plan_pauses(conn, plan.pauses, plan.saved.in_turn)
-        outcomes = review.outcomes
+        outcomes = review.plan_pauses(conn, plan)
         pauses.exempt_n8n(outcomes, options, path)
         found = SearchResult(outcomes=outcomes, start_ms=0, end_ms=0)
+        values = _recovery_to_dict(found)
         pause_notes = [*_iter_pause_notes(outcomes, options)]
+        resume_notes = [*_describe_pauses(outcomes, server)]
         return dataclasses.replace(
             origin,
-            values={**origin.values, "may_have_run": _recovery_to_dict(found)["may_have_run"]},
-            notes=[*origin.notes, *_iter_caveats(found), *pause_notes],
+            values={**origin.values, **{name: values[name] for name in _EXPORT_FILE_FIELDS}},
+            notes=[
+                *origin.notes,
+                *_describe_removed_jobs(outcomes),
+                *_iter_caveats(found),
+                *pause_notes,
+            ],
             prepare=partial(pauses.pause_queues, outcomes=outcomes),
-            closing=[*pause_notes, *_describe_pauses(outcomes, server)],
+            closing=[*pause_notes, *resume_notes],
+            if_stopped=resume_notes,
         )
 
-    return dataclasses.replace(origin, review=review.judge_jobs, complete=complete)
+    return dataclasses.replace(origin, review=review.judge_jobs, with_plan=add_pauses)
+
+
+def _describe_removed_jobs(outcomes: Sequence[QueueRestoreOutcome]) -> Iterator[str]:
+    ids = [outcome.examples.get("removed", ()) for outcome in outcomes]
+    if number := sum(map(len, ids)):
+        jobs = units.pluralize(number, "job") + _format_job_ids(outcomes, ids)
+        yield f"Skipping {jobs} that the application removed. To restore them too, add --again."
 
 
 def _describe_pauses(
@@ -500,6 +517,9 @@ def _recovery_to_dict(recovery: SearchResult) -> dict[str, object]:
         category: serialize_examples(category) for category in OVERRIDABLE_OUTCOMES
     }
     values["may_have_run"] = serialize_examples("unknown")
+    values["paused_queues"] = [
+        queue_to_dict(outcome.queue) for outcome in recovery.outcomes if outcome.pause_as
+    ]
     values["removed_schedulers"] = serialize_ids(lambda outcome: outcome.removed_schedulers)
     values["unwritable"] = serialize_ids(lambda outcome: outcome.unwritable)
     values["other_targets"] = sorted(recovery.doubts.other_targets)

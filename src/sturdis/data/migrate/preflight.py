@@ -406,7 +406,7 @@ def clients_connected_error(address: str, found: Sequence[ApplicationClient]) ->
             do="stop your clients, then run the same command again. If only your provider's "
             "connections remain, move the jobs with "
             f"`{DEFAULT_COMMANDS.sturdis('queues export')}` and "
-            f"`{DEFAULT_COMMANDS.sturdis('queues restore')}`",
+            f"`{DEFAULT_COMMANDS.sturdis('queues restore', '--no-pause')}`",
         )
     addresses = format_list([client.address for client in found], 5)
     return MigrateError(

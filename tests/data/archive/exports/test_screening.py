@@ -76,3 +76,13 @@ def test_ordinary_use_loads_only_a_few_jobs(env, monkeypatch):
     monkeypatch.setattr(Ledger, "add_initial_jobs", count_jobs)
     assert read_losses(env)[0] == []
     assert 0 < len(loaded) < 30
+
+
+def test_omitted_jobs_that_new_ones_overwrite_are_lost(env, monkeypatch):
+    monkeypatch.setattr(screening, "PAGE_SIZE", 1)
+    env.server.call("DEL", "bull:mails:id")
+    env.run(build_add_script("mails", 100))
+    screened = read_losses(env)
+    monkeypatch.setattr(screening, "omit_present_jobs", lambda export, *_others: export)
+    assert screened[0]
+    assert screened == read_losses(env)

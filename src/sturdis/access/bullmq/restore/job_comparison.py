@@ -46,7 +46,8 @@ from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
 
 Verdict = Literal[
-    "back", "staged", "unplaced", "present", "before", "conflict", "duplicate", "kept", "uncertain"
+    "back", "staged", "unplaced", "present", "before", "conflict", "duplicate", "kept", "uncertain",
+    "removed",
 ]  # fmt: skip
 """The verdict on a saved job.
 
@@ -57,12 +58,13 @@ Verdict = Literal[
 - `conflict`, `duplicate`: another job has its id, or its deduplication id.
 - `kept`: it was saved, but not removed.
 - `uncertain`: the file says `kept`, but it is gone for an unknown reason.
+- `removed`: the application has removed it since it was saved.
 """
 
 OffsetLines = Iterable[tuple[int, QueueRecord]]
 """Lines of a file with their offsets, as from `restore_file.iter_queue_lines`."""
 
-Review = Callable[["JobComparison"], None]
+VerdictHook = Callable[["JobComparison"], None]
 """Changes the verdicts of missing jobs, after the server has been asked about all of them."""
 
 _FAILURE_OPTION_PATTERN = re.compile(r'"(fpof|cpof|idof|rdof)":true')
@@ -105,7 +107,7 @@ def compare_with_server(
     *,
     lines: OffsetLines | None = None,
     with_missing: bool = True,
-    review: Review | None = None,
+    review: VerdictHook | None = None,
 ) -> Iterator["JobComparison"]:
     """Compare a file's jobs with the server.
 
@@ -219,7 +221,7 @@ class JobComparison:
         )
 
     def populate(
-        self, lines: OffsetLines | None, review: Review | None, *, with_missing: bool
+        self, lines: OffsetLines | None, review: VerdictHook | None, *, with_missing: bool
     ) -> None:
         """Compare all jobs with the server, and fill the table with their verdicts.
 
@@ -286,7 +288,8 @@ class JobComparison:
 
     def _is_restorable(self, db: int | None, key: str) -> bool:
         """Return whether the job with this key is in the file, and may be restored from it."""
-        condition = "queue = ? AND id = ? AND verdict NOT IN ('present', 'before', 'kept')"
+        is_excluded = "verdict IN ('present', 'before', 'kept', 'removed')"
+        condition = f"queue = ? AND id = ? AND NOT {is_excluded}"
         return any(
             any(self.select_rows("1", condition, number, to_bytes(key.removeprefix(queue.key("")))))
             for number, queue in enumerate(self.queues)

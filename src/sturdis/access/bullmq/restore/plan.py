@@ -162,7 +162,8 @@ def _complete_plan(
         lacks_settings = settings[queue].was_incomplete and queue in comparison.saved.settings
         if lacks_settings or destination.queue in incomplete_queues:
             restore_plan.settings.append(destination.queue)
-    if comparison.is_simply_missing:
+    # A review reads more than the counters, such as the events of jobs from another restore.
+    if comparison.is_simply_missing and not options.review:
         restore_plan.comparison = comparison
         restore_plan.counters = {queue: result.counter for queue, result in settings.items()}
     return restore_plan

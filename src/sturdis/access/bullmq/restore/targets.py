@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from sturdis.access.bullmq import history, queues, version_detection
 from sturdis.access.bullmq.restore.destination import DestinationQueue
-from sturdis.access.bullmq.restore.job_comparison import Review
+from sturdis.access.bullmq.restore.job_comparison import VerdictHook
 from sturdis.access.bullmq.restore.pipelines import ScriptCall, run_scripts
 from sturdis.access.bullmq.restore_file import ExportSummary
 from sturdis.access.redis import keyspace
@@ -29,7 +29,7 @@ class JobRestoreOptions(Struct, frozen=True):
     """Restore only the queues from this database."""
     after_restart: bool = False
     """The jobs were just lost in a restart, so workers may still be running the active ones."""
-    review: Review | None = None
+    review: VerdictHook | None = None
 
 
 def map_destinations(

@@ -196,6 +196,8 @@ class Period:
             if is_new:
                 raise QueueChangedError
             return
+        if queue.omitted is not None and any(_reuses_id(queue, change) for change in block.changes):
+            raise QueueChangedError
         self._apply_settings(queue, block)
         repeated = self._find_repeated_events(queue, block)
         self._apply_gaps(queue, block)
@@ -403,3 +405,9 @@ def _precede(event: str) -> tuple[float, ...]:
     """Return the last position before an event, or the very first if there is no event."""
     *head, number = event_sort_key(event) or (0, 0)
     return *head, number - 0.5
+
+
+def _reuses_id(queue: QueueHistory, change: JobChange) -> bool:
+    """Return whether a job was added after the census, with an ID that was generated before."""
+    is_new = event_sort_key(change.added) > event_sort_key(queue.census_event)
+    return is_new and change.may_have_generated_id and int(change.id) < queue.census_ids.stop
