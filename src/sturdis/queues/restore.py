@@ -43,6 +43,7 @@ def restore(
     after_restart: bool = False,
     review: VerdictHook | None = None,
     planned: JobRestorePlan | None = None,
+    require_intact: Callable[[], None] = lambda: None,
 ) -> JobRestoreResult:
     """Restore a file's jobs and undo its recorded repairs. See `JobRestoreOptions` for the flags.
 
@@ -53,7 +54,14 @@ def restore(
     with Masters(conn) as masters:
         by_queue = resolve_destinations(masters, saved, options)
         result = run.restore(
-            path, saved, by_queue, options, on_progress, batch=batch, planned=planned
+            path,
+            saved,
+            by_queue,
+            options,
+            on_progress,
+            batch=batch,
+            planned=planned,
+            require_intact=require_intact,
         )
         if saved.fixes:
             fixes = (

@@ -170,3 +170,27 @@ def test_new_id_that_a_lost_job_has_left_in_its_list_is_no_sighting(database, re
     queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, job), has_hash=False)
     queue.report("1-7", "completed")
     assert queue.ledger.has(queue.queue, "is_lost") == is_lost
+
+
+def test_lost_job_that_a_snapshot_brings_back_can_finish(database):
+    queue = Simulation(database)
+    fields = {"timestamp": str(next(queue.clock))}
+    line = queue.ledger.build_line_fields(queue.queue)
+    job = JobLine(id="1", state="waiting", place="", fields=fields, major=5, **line)
+    queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, job), has_hash=False)
+    queue.report("1", "waiting", fields=fields, place="")
+    queue.report("1", "completed")
+    assert queue.ledger.select(queue.queue, "state, is_lost", "1").fetchall() == [("completed", 0)]
+
+
+def test_end_of_an_older_job_from_a_snapshot_is_not_that_of_its_successor(database):
+    queue = Simulation(database)
+    older = str(next(queue.clock))
+    queue.add()
+    lost = queue.waiting["1"]
+    queue.ledger.add_hole(
+        queue.queue, next(queue.clock), is_blind=False, wipe="rollback", reason="rollback"
+    )
+    queue.waiting["1"] = older
+    queue.report("1", "completed")
+    assert queue.conclude() == {lost: ""}

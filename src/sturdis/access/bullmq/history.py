@@ -200,6 +200,12 @@ def record_restore_stage(
     return _write_fields(masters, {queue: [f"restore@{token}"] for queue in queues}, stage)
 
 
+def find_erased_restores(masters: Masters, queues: Iterable[Queue], token: str) -> list[Queue]:
+    """Return the queues that have lost what `record_restore_stage` wrote."""
+    reads = {queue: [("HEXISTS", queue.key(HISTORY_KEY), f"restore@{token}")] for queue in queues}
+    return [queue for queue, replies in masters.execute_per_queue(reads).items() if replies == [0]]
+
+
 def read_restore_stage(conn: RedisConnection, queue: Queue, token: str) -> RestoreStage | None:
     """Return the stage up to which the server has a restore's markers, or None if it has none.
 

@@ -86,8 +86,10 @@ class RestoreOrigin:
     """Per-queue job outcomes, or None unless restoring from a backup."""
     listed: int | None = None
     """The job count shown for this loss in the list of losses."""
-    recording: Callable[[RedisConnection], AbstractContextManager[object]] = nullcontext
-    """Returns the context in which the jobs are written."""
+    recording: Callable[[RedisConnection], AbstractContextManager[Callable[[], None]]] = (
+        lambda _link: nullcontext(lambda: None)
+    )
+    """Returns the context in which the jobs are written. See `recording_restore`."""
     review: VerdictHook | None = None
     with_plan: Callable[[RedisConnection, JobRestorePlan, "RestoreOrigin"], "RestoreOrigin"] = (
         lambda _link, _plan, origin: origin
@@ -236,7 +238,7 @@ def _restore(
     with (
         log_change(output, "restore", server, log_entry),
         progress.track_task(output, label) as show,
-        origin.recording(conn),
+        origin.recording(conn) as require_intact,
     ):
 
         def record_progress(restored: int) -> None:
@@ -247,7 +249,13 @@ def _restore(
             origin.prepare(conn)
         try:
             result = restore.restore(
-                conn, path, plan.saved, record_progress, planned=plan, **asdict(options)
+                conn,
+                path,
+                plan.saved,
+                record_progress,
+                planned=plan,
+                require_intact=require_intact,
+                **asdict(options),
             )
         except BaseException:
             if origin.if_stopped:

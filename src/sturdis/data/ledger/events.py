@@ -9,9 +9,11 @@ from typing import NamedTuple
 from sturdis.access.bullmq import export_format
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
+from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
 from sturdis.data.ledger import lines
 from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.table import (
+    HAS_PREDECESSOR,
     HAS_SUCCESSOR,
     IS_UNFINISHED,
     SUPERSEDED,
@@ -23,6 +25,7 @@ from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.events import STARTED_STATES, TERMINAL_EVENTS, event_sort_key
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
 from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import as_int
 
 _CHANGE_COLUMNS = "state, detail, place, event, changed, is_removed, seen, rank"
 
@@ -80,7 +83,7 @@ def _needs_no_row(ledger: Ledger, change: JobChange) -> bool:
 def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_early: bool) -> None:
     """Record a change. `is_early` means that it was before the last census began."""
     step = ledger.advance()
-    holder = find_holder(ledger, queue, change.id)
+    holder = find_holder(ledger, queue, change.id) or _find_returned_job(ledger, queue, change)
     if holder and _was_taken_before_restore(ledger, queue, change, holder):
         ledger.update(queue, "holds_id = 0", "serial = ?", holder.serial)
         holder = None
@@ -103,6 +106,18 @@ def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_e
         queue.passed += 1
     elif change.added or change.state not in TERMINAL_EVENTS:
         _insert(ledger, queue, change, is_early=is_early)
+
+
+def _find_returned_job(ledger: Ledger, queue: QueueHistory, change: JobChange) -> IdHolder | None:
+    """Return the lost job that a snapshot has brought back along with its own `added` event."""
+    if queue.is_bull or not (change.added and change.fields):
+        return None
+    timestamp = to_bytes(change.fields["timestamp"])
+    if lines.get_event_ms(change.added) > as_int(timestamp) + MAX_CLOCK_SKEW_MS:
+        return None
+    is_same = "id = ? AND timestamp = ? AND is_lost"
+    ledger.update(queue, "holds_id = 1", is_same, to_bytes(change.id), timestamp)
+    return find_holder(ledger, queue, change.id)
 
 
 def _was_taken_before_restore(
@@ -277,8 +292,8 @@ def _is_end_of_older_job(
 
 
 def undo_changes_of_other_jobs(ledger: Ledger, queue: QueueHistory) -> None:
-    """Return a missing job to its state before a hole in which a new job may have taken its ID."""
-    suspects = [hole for hole in queue.holes if hole.may_reuse_ids]
+    """Return a missing job to its state before a hole in which its ID may have been reused."""
+    suspects = [hole for hole in queue.holes if hole.may_reuse_ids or hole.wipe == "rollback"]
     # The earliest state of a job comes last, so that it is the one that remains.
     query = (
         "SELECT rowid, serial, seen, next_step FROM before_holes WHERE queue = ? ORDER BY 1 DESC"
@@ -286,13 +301,18 @@ def undo_changes_of_other_jobs(ledger: Ledger, queue: QueueHistory) -> None:
     states = ledger.database.execute(query, (queue.number,)).fetchall() if suspects else ()
     for row, serial, seen, next_step in states:
         later = [hole for hole in suspects if hole.step > seen]
+        # A snapshot from before a flush gives the ID back to an older job.
+        has_predecessor = later and ledger.has(queue, f"serial = ? AND {HAS_PREDECESSOR}", serial)
+        later = [hole for hole in later if hole.may_reuse_ids or has_predecessor]
         is_missing = "serial = ? AND presence = '' AND restored < ?"
         if not (later and later[0].step < next_step):
             continue
         if not any(ledger.iter_generated_jobs(queue, is_missing, serial, next_step)):
             continue
-        is_proven = later[-1].has_reused_ids or ledger.has(
-            queue, f"serial = ? AND {HAS_SUCCESSOR}", serial
+        is_proven = (
+            later[-1].has_reused_ids
+            or (has_predecessor and later[-1].wipe == "rollback")
+            or ledger.has(queue, f"serial = ? AND {HAS_SUCCESSOR}", serial)
         )
         has_ended = not ledger.has(queue, f"serial = ? AND {IS_UNFINISHED}", serial)
         if not (is_proven or has_ended):  # it is missing in either case

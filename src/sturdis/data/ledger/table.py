@@ -76,6 +76,7 @@ IS_EXPECTED = f"is_early AND {IS_UNFINISHED}"
 IS_SURVIVOR = "presence != '' AND NOT restored AND NOT is_lost"
 """SQL for the jobs that are on the server without the help of a restore."""
 
+HAS_PREDECESSOR = "CAST(other_timestamp AS INTEGER) < CAST(timestamp AS INTEGER)"
 HAS_SUCCESSOR = "CAST(other_timestamp AS INTEGER) > CAST(timestamp AS INTEGER)"
 """SQL for the jobs whose ID a newer job has. An older one is from a restore or a snapshot."""
 

@@ -12,7 +12,10 @@ from sturdis.access.bullmq.restore.targets import JobRestoreOptions, resolve_des
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.access.redis.masters import Masters
+from sturdis.cli import main
+from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.journal.recorder import MAX_READ_GAP_SECONDS
+from sturdis.data.archive.records import receipts
 from sturdis.errors import TargetError
 from tests.data.restore.live.deployment import Deployment
 from tests.support.backup_sites import ExportsEnv, build_add_script, build_finish_script
@@ -91,6 +94,36 @@ def test_restore_stops_if_the_queue_is_deleted_again(env, tmp_path):
             run.restore(path, saved, targets, options, lambda _: conn.call("FLUSHALL"), batch=2)
     assert "deleted again" in stop.value.why
     assert env.server.call("DBSIZE") == 0
+
+
+def test_restore_stops_if_a_flush_follows_its_receipt(env, monkeypatch, capsys):
+    env.app(build_add_script("mails", 4))
+    with env.backed_up():
+        env.server.call("FLUSHALL")
+    save = receipts.save
+
+    def save_and_flush(store, receipt):
+        save(store, receipt)
+        monkeypatch.undo()
+        env.server.call("FLUSHALL")
+
+    monkeypatch.setattr(receipts, "save", save_and_flush)
+    main.run(["restore", env.address, "--into", env.url, "--loss", "all", "--yes", "--json"])
+    assert "target.changed" in capsys.readouterr().out
+    assert env.server.call("EXISTS", "bull:mails:wait", "bull:mails:paused") == 0
+
+
+def test_restore_from_any_file_is_a_sighting(env):
+    env.app(build_add_script("mails", 3))
+    path = env.folder / "jobs.jsonl"
+    with env.backed_up():
+        assert sturdis("queues", "export", env.url, "--output", path).returncode == 0
+        env.app("await queue('mails').drain();")
+        assert sturdis("queues", "restore", env.url, path, "--yes").returncode == 0
+        env.app("await queue('mails').drain();")
+    (loss,) = env.held()
+    lines = storage.read_lines(env.store, storage.read_loss_record(env.store, loss))
+    assert [bool(line.restored_ms) for line, _raw in lines if line.kind == "job"] == [True] * 3
 
 
 @pytest.mark.tier("older-bullmq")

@@ -104,6 +104,7 @@ def restore(
     *,
     batch: int = BATCH_SIZE,
     planned: plan.JobRestorePlan | None = None,
+    require_intact: Callable[[], None] = lambda: None,
 ) -> JobRestoreResult:
     """Restore a file without overwriting existing data on the server.
 
@@ -118,12 +119,14 @@ def restore(
         on_progress: Called after each batch with the number of jobs restored.
         batch: The maximum number of jobs per batch.
         planned: The plan for the same file and options, which can save a second comparison.
+        require_intact: Raises if a deletion has erased what the caller has written to the queues.
 
     Raises:
         TargetError: `target.not_allowed` if the server rejects a command.
     """
     # Do this first, so that producers cannot reuse a restored job's ID.
     settings = restore_settings(targets, saved)
+    require_intact()  # from here on, jobs.lua detects a deletion by the ID counter
     targets = {queue: replace(to, last_id=saved.last_ids[queue]) for queue, to in targets.items()}
     written = Counter[str]()
     lines: OffsetLines = iter_queue_lines(path)

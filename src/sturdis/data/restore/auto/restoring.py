@@ -122,9 +122,14 @@ class AutoRestoreAttempt:
                 record = replace(record, held=tuple(dict.fromkeys((*record.held, *held))))
                 restored_count = record.jobs + record.finished
                 total = restored_count + split.jobs
-                with self._recording(conn, search_result.outcomes):
+                with self._recording(conn, search_result.outcomes) as require_intact:
                     record = self._restore_file(
-                        conn, split.urgent, split.urgent_summary, record, total
+                        conn,
+                        split.urgent,
+                        split.urgent_summary,
+                        record,
+                        total,
+                        require_intact=require_intact,
                     )
                 mark_restored(conn, search_result.outcomes)
                 for outcome in search_result.outcomes:  # otherwise the loss stays unresolved
@@ -158,7 +163,7 @@ class AutoRestoreAttempt:
 
     def _recording(
         self, conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]
-    ) -> AbstractContextManager[None]:
+    ) -> AbstractContextManager[Callable[[], None]]:
         """Store a receipt, in case the server restarts again. The stream itself shows a restore."""
         recorded = outcomes if self._backup.kind == "exports" else ()
         # The backup process reports a location that it cannot write to.
@@ -200,6 +205,8 @@ class AutoRestoreAttempt:
         export: restore_file.ExportSummary,
         record: AutoRestore,
         total: int,
+        *,
+        require_intact: Callable[[], None] = lambda: None,
     ) -> AutoRestore:
         if not path.stat().st_size:
             return record
@@ -210,6 +217,7 @@ class AutoRestoreAttempt:
             export,
             lambda jobs: self._report_progress(restored_count + jobs, total),
             after_restart=True,
+            require_intact=require_intact,
         )
         _mark_added_again(conn, path, result.conflicts)
         finished = sum(result.by_state[state] for state in FINISHED_STATES)

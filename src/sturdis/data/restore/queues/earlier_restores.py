@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Literal
 
 from msgspec.structs import replace
@@ -24,7 +24,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import rollbacks
 from sturdis.data.restore.queues.flush_baseline import FlushBaseline
 from sturdis.data.restore.queues.outcomes import BlindSpot, QueueRestoreOutcome, RestoreDoubts
-from sturdis.errors import ArchiveError, SturdisError
+from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import address
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
@@ -150,9 +150,10 @@ def recording_restore(
     outcomes: Sequence[QueueRestoreOutcome],
     warn: Callable[[SturdisError], None],
     conn: RedisConnection,
-) -> Iterator[None]:
+) -> Iterator[Callable[[], None]]:
     """Store a receipt before the block writes jobs, and list those jobs in it afterwards.
 
+    Yields a function that raises `target.changed` if a queue has been deleted since the receipt.
     A backup that cannot be written does not stop the restore. `warn` is called with its error.
     """
     with Masters(conn) as masters:  # raising the ID counter may erase the only proof of a loss
@@ -164,7 +165,7 @@ def recording_restore(
     except ArchiveError as error:
         warn(error)
     try:
-        yield
+        yield partial(writer.require_token, conn)
     finally:
         # Without its list of jobs, the receipt applies to all jobs of the loss.
         with suppress(SturdisError, RefusedError):
@@ -209,6 +210,17 @@ class _ReceiptWriter:
         )
         receipts.save(self._store, receipt)
         self._receipt = receipt
+
+    def require_token(self, conn: RedisConnection) -> None:
+        with Masters(conn) as masters:
+            erased = history.find_erased_restores(masters, self._queues_with_token, self._token)
+        if erased:
+            raise TargetError(
+                "target.changed",
+                f"{erased[0]} was deleted again, so no job was restored",
+                why="the deletion has erased this restore's records and pauses",
+                do="run the command again to see the new plan",
+            )
 
     def finish(self, server: ConnectedServer) -> None:
         if self._receipt is None:

@@ -141,8 +141,13 @@ class RestoreFinder:
     def _iter_batches(self, queue: QueueHistory, records: "_QueueRecords") -> Iterator[Restore]:
         files = self._list_files(queue)
         last_ms, is_complete = self._find_last_batch(queue, records)
+        exported = self._period.feeds[queue.name].exported
+        exported_ms = exported.progress.restored_ms if exported else self._period.base.time_ms
+        all_losses = [loss.export_ms for loss in self._losses.list_loaded(queue.name)]
         for batch in records.batches:
-            if batch.file not in files or batch.time_ms > last_ms:
+            # An export that is stored during a restore gives the same jobs another file.
+            is_other_file = batch.file not in files
+            if batch.time_ms > last_ms or (is_other_file and batch.time_ms <= exported_ms):
                 continue
             # A staged job has no place until its merge ends, which may be after the census.
             merged = records.find_restored_jobs(batch.file) if is_complete else ()
@@ -156,8 +161,8 @@ class RestoreFinder:
                 jobs=jobs,
                 event=batch.event,
                 counter=batch.counter,
-                losses=files[batch.file],
-                is_of_new_loss=batch.file == self._period.ledger.file,
+                losses=files.get(batch.file, all_losses),
+                is_of_new_loss=is_other_file or batch.file == self._period.ledger.file,
                 knows_ids=True,
             )
 
