@@ -274,7 +274,7 @@ class ExportHistory(BackupHistory):
         store = self.deployment.store
         path = self.deployment.folder / f"{time_ms}.jsonl"
         storage.write_file(path, storage.read(store, storage.read_record(store, time_ms)))
-        self.deployment.run("queues", "restore", url, str(path), "--yes")
+        self.deployment.run("queues", "restore", url, str(path), "--yes", "--no-pause")
 
     def maintain(self) -> None:
         assert not restore_testing.run_restore_test(self.deployment.store, self._record).differences

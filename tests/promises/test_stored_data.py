@@ -110,7 +110,7 @@ def test_exported_jobs_are_restored_field_for_field(stored):
 @for_releases_with("whole.jsonl")
 def test_export_of_whole_queues_is_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
-        stored.run("queues", "restore", "whole.jsonl", "--yes")
+        stored.run("queues", "restore", "whole.jsonl", "--yes", "--no-pause")
         actual = jobs.contents(variables["REDIS_URL"])
     stored.hold(find_differences(filter_job_keys(stored.expected("whole")), actual, "whole"))
 

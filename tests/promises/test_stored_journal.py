@@ -18,7 +18,7 @@ from tests.promises.stored import filter_job_keys, find_differences, for_release
 @for_releases_with("bull.jsonl")
 def test_export_of_bull_is_restored_field_for_field(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
-        stored.run("queues", "restore", "bull.jsonl", "--yes")
+        stored.run("queues", "restore", "bull.jsonl", "--yes", "--no-pause")
         actual = jobs.contents(variables["REDIS_URL"])
     stored.hold(
         find_differences(filter_job_keys(stored.expected("bull"), BULL_QUEUE), actual, "bull")

@@ -168,7 +168,15 @@ class Export(RoundTripEnv):
         sturdis("queues", "export", "--output", self.folder / "jobs.jsonl", "--target", self.url)
 
     def undo(self):
-        sturdis("queues", "restore", self.folder / "jobs.jsonl", "--yes", "--target", self.url)
+        sturdis(
+            "queues",
+            "restore",
+            self.folder / "jobs.jsonl",
+            "--yes",
+            "--no-pause",
+            "--target",
+            self.url,
+        )
 
 
 class Archive(RoundTripEnv):

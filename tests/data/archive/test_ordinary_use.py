@@ -205,7 +205,9 @@ def test_archive_missing_lists_and_exports_lost_jobs(backup_env):
             assert result.returncode == 1
             assert sorted(group["ids"]) == ["1", "2", "3"]
         assert (
-            sturdis("queues", "restore", str(file), "--yes", "--target", backup_env.url).returncode
+            sturdis(
+                "queues", "restore", str(file), "--yes", "--no-pause", "--target", backup_env.url
+            ).returncode
             == 0
         )
         assert backup_env.unfinished("mails") == 3

@@ -110,7 +110,9 @@ def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
             assert groups.pop(("orders", "unknown")) == ([], "unknown")  # as `status` has it
             assert groups == {("mails", "waiting"): (["4"], "no")}
             assert sturdis("archive", "accept", str(store), "--queue", "orders").returncode == 0
-            restored = sturdis("queues", "restore", "--yes", "--target", get_url(back), str(saved))
+            restored = sturdis(
+                "queues", "restore", "--yes", "--no-pause", "--target", get_url(back), str(saved)
+            )
             assert restored.returncode == 0, restored.stderr
             assert list_missing(back, store) == {}
             lines = sturdis("archive", "missing", str(store)).stdout.splitlines()
@@ -137,7 +139,9 @@ def test_flushed_jobs_are_missing_until_restored(tmp_path, flush):
         assert too_old == {("mails", "unknown"): ([], "unknown")}
         groups = list_missing(server, store, "--export", str(saved))
         assert groups == {("mails", "waiting"): (["1", "2"], "no")}
-        restored = sturdis("queues", "restore", "--yes", "--target", get_url(server), str(saved))
+        restored = sturdis(
+            "queues", "restore", "--yes", "--no-pause", "--target", get_url(server), str(saved)
+        )
         assert restored.returncode == 0, restored.stderr
         assert list_missing(server, store) == {}
 
@@ -157,7 +161,9 @@ def test_parent_waits_again_for_its_children(tmp_path):
             saved = tmp_path / "saved.jsonl"
             groups = list_missing(back, store, "--export", str(saved))
             assert {state for _queue, state in groups} == {"waiting", "waiting-children"}
-            restored = sturdis("queues", "restore", "--yes", "--target", get_url(back), str(saved))
+            restored = sturdis(
+                "queues", "restore", "--yes", "--no-pause", "--target", get_url(back), str(saved)
+            )
             assert restored.returncode == 0, restored.stderr
             done = work(back, 3)
             assert done.index("child") < done.index("parent")

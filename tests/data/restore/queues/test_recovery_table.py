@@ -218,7 +218,7 @@ def test_restored_queues_match_a_server_without_the_loss(twins, tmp_path, accide
         if source == "missing":
             file = str(tmp_path / "missing.jsonl")
             run_checked("archive", "missing", twins.url, str(store), "--export", file, status=1)
-            plan = run_checked("queues", "restore", twins.url, file, "--yes").stderr
+            plan = run_checked("queues", "restore", twins.url, file, "--yes", "--no-pause").stderr
         else:
             one_queue = ("--queue", f"mails{twins.number}", "--to", before)
             if source == "exports":  # the export after the accident must hide nothing

@@ -69,6 +69,7 @@ class Site:
         path.unlink()
         for line in lines:
             del line["file"]
+            line.pop("last_event", None)  # a deletion starts a new stream
             line.get("dependencies", []).sort()
         waiting = self.server.call("LRANGE", f"bull:{name}:wait", 0, -1)
         return (
@@ -332,7 +333,7 @@ def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
             add(2)
             server.call("FLUSHDB")
             wait_until_stored(server)
-        assert sturdis("queues", "restore", url, file, "--yes").returncode == 0
+        assert sturdis("queues", "restore", url, file, "--yes", "--no-pause").returncode == 0
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store, known=True) as archiver:
             archiver.next(InSync)
