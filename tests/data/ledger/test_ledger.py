@@ -47,11 +47,15 @@ class Simulation:
             del self.waiting[job]
             self.report(job, "completed")
 
+    def drain(self):
+        self.lost |= {timestamp: job.partition("-")[0] for job, timestamp in self.waiting.items()}
+        self.waiting = {}
+
     def flush(self, *, unseen_runs=None):
         for job in [*self.waiting][: unseen_runs or 0]:
             self.ran_unseen.add(self.waiting[job])
-        self.lost |= {timestamp: job.partition("-")[0] for job, timestamp in self.waiting.items()}
-        self.waiting, self.counter = {}, 0
+        self.drain()
+        self.counter = 0
         is_blind = unseen_runs is not None
         self.ledger.add_hole(
             self.queue, next(self.clock), is_blind=is_blind, wipe="reset", reason="reset"
@@ -74,11 +78,12 @@ class Simulation:
             self.ledger.mark_present(self.queue, job.encode(), timestamp.encode(), "waiting")
         events.undo_changes_of_other_jobs(self.ledger, self.queue)
         groups = group_missing_jobs(self.ledger, self.queue, Circumstances("flush"))
+        members = [pair for group in groups.values() for pair in group.members.items()]
+        missing = {serial: member.doubt for serial, member in members if not member.is_back}
+        assert missing.keys().isdisjoint(serial for serial, member in members if member.is_back)
         return {
-            lines.get_job(self.ledger, self.queue, serial).fields["timestamp"]: member.doubt
-            for group in groups.values()
-            for serial, member in group.members.items()
-            if not member.is_back
+            lines.get_job(self.ledger, self.queue, serial).fields["timestamp"]: doubt
+            for serial, doubt in missing.items()
         }
 
 
@@ -96,7 +101,7 @@ def test_exactly_the_deleted_jobs_are_missing_after_any_losses_and_restores(
     generator = random.Random(seed)  # noqa: S311  no secret
     queue = Simulation(database)
     for _step in range(40):
-        action = generator.choice(["add", "add", "add", "run", "flush", "restore"])
+        action = generator.choice(["add", "add", "add", "run", "drain", "flush", "restore"])
         if action == "flush":
             queue.flush(unseen_runs=generator.choice([None, 0, 2]) if has_outages else None)
         elif action == "restore":
@@ -194,3 +199,14 @@ def test_end_of_an_older_job_from_a_snapshot_is_not_that_of_its_successor(databa
     queue.waiting["1"] = older
     queue.report("1", "completed")
     assert queue.conclude() == {lost: ""}
+
+
+def test_new_bull_job_that_overwrites_a_lost_orphan_does_not_settle_it(database):
+    queue = Simulation(database, major=2)
+    fields = queue.ledger.build_line_fields(queue.queue)
+    job = JobLine(id="1", state="waiting", place="", fields={"timestamp": "1"}, major=2, **fields)
+    queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, job), has_hash=True)
+    change = JobChange("1", "5-0", "completed", "4-0")
+    events.apply_change(queue.ledger, queue.queue, change, is_early=True)
+
+    assert queue.ledger.count(queue.queue, "is_lost") == 1

@@ -93,3 +93,9 @@ def test_cutoff_time_never_misclassifies_job_near_snapshot(seed):
             side = cutoff.locate(job.number, job.timestamp)
             assert side != ("lost" if position <= saved_counter else "kept")
             assert side == "lost" or job.number <= counter
+
+
+def test_low_id_from_after_a_counter_reset_does_not_place_a_job_in_the_snapshot():
+    survivor = PreRestartJob(20, UNTIL_MS, "present")
+    newer = PreRestartJob(1, UNTIL_MS + 60_000, "missing")
+    assert find_cutoff([survivor, newer], counter=20).locate(*newer[:2]) == "unknown"

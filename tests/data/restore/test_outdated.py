@@ -13,6 +13,7 @@ from sturdis.access.bullmq.rules import (
     compare_versions,
     prepare_for_restore,
 )
+from sturdis.access.local import clock
 from sturdis.data.restore.outdated.comparing import MAX_DIFFERENCES
 from sturdis.data.restore.outdated.verdicts import LaterEvents, QueueJudge
 from sturdis.model.bullmq.events import Event
@@ -105,6 +106,24 @@ def test_restores_a_job_whose_predecessor_has_run_since_the_restart(env):
         env.follow_advice(summary["command"])
     env.come_back(saved=env.save())
     assert read_data(env, "ann") == ["new"]
+
+
+@needs_servers
+@pytest.mark.parametrize("env", [("--exports",)], indirect=True)
+def test_keeps_a_lost_scheduler_that_a_snapshot_brings_back(env):
+    env.app("await queue('mails').upsertJobScheduler('yearly', { pattern: '0 0 1 1 *' })")
+    saved = env.save()
+    with env.backup():
+        env.await_current()
+        env.server.call("FLUSHALL")
+        wait_until(lambda: env.status()["open_losses"], "the loss is listed")
+        env.app("await queue('mails').pause()")
+    started_ms = clock.now_ms()
+    with env.backup():
+        wait_until(lambda: env.status()["export"]["time_ms"] > started_ms, "another export")
+        env.come_back(saved=saved)
+        summary = wait_for_differences(env)
+    assert [difference["kind"] for difference in summary["differences"]] == ["pause"]
 
 
 @needs_servers

@@ -41,6 +41,7 @@ class IdHolder(NamedTuple):
     is_initial: bool
     state: str
     restored: int
+    is_lost: bool
 
 
 _HOLDER_COLUMNS = ", ".join(IdHolder._fields)
@@ -243,7 +244,7 @@ def _is_new_bull_job(
     ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder
 ) -> bool:
     """Decide that for an unread change. Bull also publishes a promotion or a retry as an add."""
-    if queue.last_wipe_step > holder.seen and change.added:
+    if change.added and (holder.is_lost or queue.last_wipe_step > holder.seen):
         return True
     has_hole = any(hole.step > holder.seen for hole in queue.holes)
     is_unmoved = bool(holder.is_initial and not holder.changed and change.added)

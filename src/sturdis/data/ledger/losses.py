@@ -169,7 +169,7 @@ class _Grouping:
                 counts = (group.lost, group.back, group.unsaved)
                 template = "%s: lost=%d restored=%d without_data=%d kind=%s"
                 logger.debug(template, queue.name, *counts, kind or "unknown")
-        return {kind: group for kind, group in self._groups.items() if group.members}
+        return {kind: group for kind, group in self._groups.items() if group.members or group.lost}
 
     def _iter_absences(self) -> Iterator[_Absence]:
         """Yield the absences of unfinished jobs, and add the missing finished jobs to a group."""
@@ -401,9 +401,13 @@ class _Grouping:
             return
         if is_quiet and not absence.is_over:
             group.offered += 1
-        else:
-            group.lost += 1
-            group.back += absence.is_over
+            return
+        group.lost += 1
+        group.back += absence.is_over
+        # An earlier loss still counts the job, but its copy would show the job as restored.
+        for other in () if absence.is_over else self._groups.values():
+            if other is not group:
+                other.members.pop(row.serial, None)
 
     def _build_member(self, absence: _Absence, kind: DeletionKind, *, is_quiet: bool) -> Member:
         doubt = CAVEATS[absence.verdict]

@@ -369,3 +369,32 @@ def test_evicted_job_of_a_bull_scheduler_is_not_presumed_to_have_run(
     backup_env.restart(backup_env.save())
     assert backup_env.unfinished("mails") == 1
     assert backup_env.server.call("ZCARD", "bull:mails:repeat") == 1
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("other_keys", [(), ("bull:mails:delayed", "bull:mails:repeat")])
+def test_evicted_job_of_a_bull_scheduler_is_not_taken_for_a_removal(backup_env, other_keys):
+    call = backup_env.server.call
+    backup_env.app("await queue('mails').add({}, { repeat: { cron: '0 0 1 1 *' } });", "bull")
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, *call("KEYS", "bull:mails:repeat:*"), *other_keys)
+        call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        backup_env.restore_losses()
+    backup_env.restart(backup_env.save())
+    assert backup_env.unfinished("mails") == 1
+    assert backup_env.server.call("ZCARD", "bull:mails:repeat") == 1
+
+
+@pytest.mark.tier("older-bullmq")
+def test_new_orphan_is_lost_although_an_export_has_missed_its_queue(backup_env):
+    add = "await queue('mails').add({}, { delay: 36e5 });"
+    backup_env.app(add, "bull")
+    with backup_env.backed_up():
+        backup_env.app(add, "bull")
+        evict_keys(backup_env.server, "bull:mails:id", "bull:mails:delayed")
+    for _attempt in range(2):  # the first restore makes the queue visible again
+        backup_env.restore_losses()
+        backup_env.export()
+    backup_env.restart(backup_env.save())
+    assert backup_env.unfinished("mails") == 2

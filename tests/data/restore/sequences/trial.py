@@ -274,6 +274,7 @@ class Trial:
         at_risk = {job.queue for job in runnable if (job.uid or job.id) in repeats}
         facts.counts["pauses"] += len(paused)
         facts.counts["needless pauses"] += len({*paused} - at_risk)
+        self.deployment.note(f"paused: {sorted(paused)}, at risk: {sorted(at_risk)}")
         facts.warnings += ((queue, clock.now_ms()) for queue in paused)
         self.app.call("resume", paused)
 

@@ -7,7 +7,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import restore_file, rules
-from sturdis.access.bullmq.export_format import JobLine, QueueRecord
+from sturdis.access.bullmq.export_format import JobLine, QueueRecord, SchedulerLine
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local.memory_guard import MemoryGuard
@@ -70,7 +70,7 @@ class BackupEnd(Struct, frozen=True, kw_only=True):
     offsets: range = range(0)
     """The restorable offsets before the end."""
     unread_jobs: frozenset[tuple[Queue, str]] = frozenset()
-    """The jobs whose state at the end is unknown."""
+    """The jobs and schedulers whose state at the end is unknown."""
     followed_queues: frozenset[Queue] | None = None
     """In export mode, the queues without a gap in their change log."""
 
@@ -175,7 +175,7 @@ def read_from_exports(
         ledger = period.ledger
         period.load(storage.read_lines(store, base, request.checkpoint))
         end_ms = _replay_until_restart(store, period, report, request.checkpoint)
-        unread_jobs = {*_iter_lost_jobs(store, base)}
+        unread_jobs = {*_iter_lost_ids(store, base, ledger)}
         for name, queue in ledger.queues.items():
             add(_iter_jobs(ledger, queue))
             add(lines.iter_metadata(ledger, queue))
@@ -198,17 +198,21 @@ def read_from_exports(
     )
 
 
-def _iter_lost_jobs(store: Store, base: ExportRecord) -> Iterator[tuple[Queue, str]]:
-    """Yield the jobs of open losses. Their absence from an export does not mean they ended."""
+def _iter_lost_ids(
+    store: Store, base: ExportRecord, ledger: table.Ledger
+) -> Iterator[tuple[Queue, str]]:
+    """Yield the jobs and schedulers of open losses. The application has not removed them."""
     for loss in retention.list_unresolved_losses(base, storage.list_objects(store)):
         with suppress_codes(*UNREADABLE_ERROR_CODES):
             for line, _content in storage.read_lines(store, storage.read_loss_record(store, loss)):
-                if (
-                    isinstance(line, JobLine)
-                    and line.doubt not in ("removed", "reused")
-                    and (name := restore_file.get_line_queue(line)) in loss.queues
-                ):
+                if (name := restore_file.get_line_queue(line)) not in loss.queues:
+                    continue
+                if isinstance(line, JobLine) and line.doubt not in ("removed", "reused"):
                     yield from ((name, line.id), (name, Conflict.from_job(line).new_id))
+                elif isinstance(line, SchedulerLine):
+                    queue = ledger.queues.get(name)
+                    if not (queue and ledger.get_metadata(queue, line.kind, line.id)):
+                        yield name, line.id
 
 
 def _replay_until_restart(

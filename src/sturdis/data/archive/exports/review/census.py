@@ -65,9 +65,10 @@ def mark_exported_jobs(period: Period, export: Iterable[QueueRecord]) -> None:
 
 
 def _is_new_orphan(period: Period, queue: QueueHistory, orphan: JobLine) -> bool:
-    """Return whether an unknown job was added during a hole, and has then lost its place."""
-    is_new = identify_job(orphan)[1] >= period.base.time_ms and "processedOn" not in orphan.fields
-    return is_new and queue.is_blind_after(0) and (queue.is_bull or queue.has_evictions)
+    """Return whether a job was added and has lost its place before the backup could read it."""
+    since_ms = period.feeds[queue.name].earlier_export_ms or period.base.time_ms
+    is_new = identify_job(orphan)[1] >= since_ms and "processedOn" not in orphan.fields
+    return is_new and (queue.is_bull or (queue.has_evictions and queue.is_blind_after(0)))
 
 
 def catch_up(

@@ -54,7 +54,7 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
                     _doubt_drained_job(ledger, queue, traceless[queue.name], conn, live_queue)
             if evictions:
                 _mark_evicted_failures(ledger, queue, conn, live_queue)
-            if evictions and queue.is_blind_after(0) and not queue.wipes:
+            if evictions and not queue.wipes:
                 _mark_dangling_ids(ledger, queue, conn, live_queue)
             unexplained -= _count_missing_keys(ledger, queue)
             unexplained -= _mark_childless_parents(ledger, queue, conn, live_queue)
@@ -73,7 +73,7 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
         if unexplained < evictions:
             queue.unscheduled.clear()
         with server.select(queue.name) as (conn, live_queue):
-            _mark_stopped_schedulers(ledger, queue, conn, live_queue)
+            _mark_stopped_schedulers(period, queue, conn, live_queue)
 
 
 def _is_stub(values: Reply) -> bool:
@@ -234,9 +234,10 @@ def _mark_childless_parents(
 
 
 def _mark_stopped_schedulers(
-    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+    period: Period, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
 ) -> None:
     """Mark the next job as missing for each scheduler that an eviction has stopped."""
+    ledger = period.ledger
     schedulers = lines.list_schedulers(ledger, queue)
     due_times = stuck.read_due_times(conn, live_queue, schedulers)
     changes = f"{MAKE_DUE}, presence = '', unseen_until_ms = 0"
@@ -249,6 +250,10 @@ def _mark_stopped_schedulers(
         for job in ledger.next_jobs.get_ids(to_bytes(scheduler.id), scheduler.due_ms):
             if queue.is_blind_after(0) and not queue.wipes:
                 _mark_unstarted_job(ledger, queue, job, is_proven=live_due is not None)
+            if period.may_have_evicted_jobs and not queue.wipes:
+                queue.evicted.update(
+                    row[0] for row in ledger.select(queue, "serial", condition, job)
+                )
             ledger.update(queue, changes, condition, b"%d" % scheduler.due_ms, job)
             if live_due is None:
                 queue.running_schedulers.discard(identity.get_scheduler_prefix(job))

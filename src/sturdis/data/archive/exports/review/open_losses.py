@@ -121,6 +121,8 @@ class OpenLosses:
         for name, part in parts.items():
             self._parts[loss.export_ms, name] = part
             self._loaded[name].append(loss)
+            if not (feed := self._period.feeds[name]).exported:
+                feed.earlier_export_ms = self._base_times[loss.export_ms]
 
     def _load_job(
         self,

@@ -54,6 +54,8 @@ class QueueFeed:
 
     exported: ExportQueueState | None = None
     """The queue's state in the export, or None if it was created later."""
+    earlier_export_ms: int = 0
+    """If the export lacks a queue that has lost jobs, the time of the export before that loss."""
     is_journaled: bool = False
     """Whether the backup process knows the queue."""
     restores: list[Restore] | None = None
