@@ -34,10 +34,10 @@ class Shape(NamedTuple):
 
 
 SHAPES = {
-    "jobs": Shape(1, 100_000, 0, goal=1.5, limit=3),
-    "queues": Shape(3_000, 10, 0, goal=3, limit=6),
-    "large": Shape(1, 20, 5_000_000, goal=3, limit=6),
-    "million": Shape(1, 1_000_000, 0, goal=1.5, limit=3),
+    "jobs": Shape(1, 100_000, 0, goal=1.5, limit=3.3),
+    "queues": Shape(3_000, 10, 0, goal=3, limit=3.6),
+    "large": Shape(1, 20, 5_000_000, goal=3, limit=3.6),
+    "million": Shape(1, 1_000_000, 0, goal=1.5, limit=3.3),
 }
 
 

@@ -14,7 +14,7 @@ from bench.figures import check_baseline_ratio
 JOBS = 100_000
 PAIRS = 3
 GOAL = 2
-CHANGED_LIMIT = 9
+CHANGED_LIMIT = 2.5
 
 
 def run() -> bool:

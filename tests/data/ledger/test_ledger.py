@@ -210,3 +210,18 @@ def test_new_bull_job_that_overwrites_a_lost_orphan_does_not_settle_it(database)
     events.apply_change(queue.ledger, queue.queue, change, is_early=True)
 
     assert queue.ledger.count(queue.queue, "is_lost") == 1
+
+
+@pytest.mark.parametrize(("job_id", "is_lost"), [("order", False), ("1", True)])
+def test_unread_job_from_a_snapshot_is_recognized_only_by_a_custom_id(database, job_id, is_lost):
+    queue = Simulation(database)
+    queue.ledger.start_ms = 100
+    fields = queue.ledger.build_line_fields(queue.queue)
+    job = JobLine(
+        id=job_id, state="waiting", place="", fields={"timestamp": "4"}, major=5, **fields
+    )
+    queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, job), has_hash=False)
+    change = JobChange(job_id, "200-0", "completed", "4-0")
+    events.apply_change(queue.ledger, queue.queue, change, is_early=True)
+
+    assert queue.ledger.has(queue.queue, "is_lost") == is_lost

@@ -91,14 +91,14 @@ def read_schedulers(
         if after.get(member) == due:
             scheduler = Scheduler.from_hash(member, due, as_mapping(template), release)
             job = next(filter(None, map(to_job, ids, fields)), None)
-            if job and job.is_finished and _is_pending(conn, queue, job.id):
+            if job and job.is_finished and is_pending(conn, queue, job.id):
                 job = job.as_unfinished()
             if not (job or scheduler.stores_limit):
                 scheduler = scheduler._replace(has_run=runs.has_run(scheduler, ids))
             yield scheduler, job
 
 
-def _is_pending(conn: Connection, queue: Queue, job: bytes) -> bool:
+def is_pending(conn: Connection, queue: Queue, job: bytes) -> bool:
     """Return whether a job is delayed, prioritized, or near either end of a state's list."""
     commands: list[Command] = [
         ("ZSCORE", queue.key(part), job) for part in ("delayed", "prioritized")

@@ -254,7 +254,7 @@ def _restore(
                 plan.saved,
                 record_progress,
                 planned=plan,
-                require_intact=require_intact,
+                require_intact=(lambda: None) if plan.is_empty else require_intact,
                 **asdict(options),
             )
         except BaseException:

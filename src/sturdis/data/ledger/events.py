@@ -111,13 +111,20 @@ def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_e
 
 def _find_returned_job(ledger: Ledger, queue: QueueHistory, change: JobChange) -> IdHolder | None:
     """Return the lost job that a snapshot has brought back along with its own `added` event."""
-    if queue.is_bull or not (change.added and change.fields):
+    if queue.is_bull or not change.added:
         return None
-    timestamp = to_bytes(change.fields["timestamp"])
-    if lines.get_event_ms(change.added) > as_int(timestamp) + MAX_CLOCK_SKEW_MS:
+    added_ms = lines.get_event_ms(change.added)
+    timestamp = to_bytes(change.fields["timestamp"]) if change.fields else None
+    # If it was not read, only a custom ID identifies it.
+    if timestamp is None and change.may_have_generated_id:
         return None
-    is_same = "id = ? AND timestamp = ? AND is_lost"
-    ledger.update(queue, "holds_id = 1", is_same, to_bytes(change.id), timestamp)
+    if added_ms > (as_int(timestamp) + MAX_CLOCK_SKEW_MS if timestamp else ledger.start_ms):
+        return None
+    is_same = "id = ? AND timestamp = coalesce(?, timestamp) AND is_lost"
+    own_add = "" if timestamp else change.added
+    ledger.update(
+        queue, "holds_id = 1, event = ?", is_same, own_add, to_bytes(change.id), timestamp
+    )
     return find_holder(ledger, queue, change.id)
 
 

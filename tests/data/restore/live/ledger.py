@@ -41,7 +41,6 @@ RELEASED_PARENT = "parent released by the loss"
 ACTIVE_PARENT = "parent was active when its results were lost"
 EVICTED_HELD_JOB = "held job or its deduplication key evicted"
 EVICTED_RESULTS = "results evicted without their parent"
-OBLITERATE_PAUSED = "queue paused by the obliterate"
 
 
 class StoredJob(NamedTuple):
@@ -178,9 +177,8 @@ def judge(events, facts):
         upcoming = sum(job.scheduler == name and job.is_runnable for job in facts.remaining)
         if upcoming != 1:
             verdict.enter(name, "scheduler doubled" if upcoming else "scheduler dead")
-    may_stay_paused = (facts.mode, facts.loss) == ("exports", "obliterate")
     for queue in facts.paused:
-        verdict.enter(queue, "queue left paused", may_stay_paused and OBLITERATE_PAUSED)
+        verdict.enter(queue, "queue left paused")
     for moment, has_alerted in facts.alerts.items():
         if has_alerted != (moment == "after" and facts.loss != "none"):
             fault = "alert remains" if moment == "end" else "false alert"

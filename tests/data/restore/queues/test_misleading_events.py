@@ -16,6 +16,7 @@ from sturdis.cli import main
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.journal.recorder import MAX_READ_GAP_SECONDS
 from sturdis.data.archive.records import receipts
+from sturdis.data.restore.queues import pauses
 from sturdis.errors import TargetError
 from tests.data.restore.live.deployment import Deployment
 from tests.support.backup_sites import ExportsEnv, build_add_script, build_finish_script
@@ -111,6 +112,24 @@ def test_restore_stops_if_a_flush_follows_its_receipt(env, monkeypatch, capsys):
     main.run(["restore", env.address, "--into", env.url, "--loss", "all", "--yes", "--json"])
     assert "target.changed" in capsys.readouterr().out
     assert env.server.call("EXISTS", "bull:mails:wait", "bull:mails:paused") == 0
+
+
+@pytest.mark.tier("older-bullmq")
+def test_restore_stops_if_a_bull_queue_loses_its_pause(env, monkeypatch, capsys):
+    env.app(build_add_script("mails", 3), "bull")
+    with env.backed_up():
+        env.server.call("FLUSHALL")
+    pause_queues = pauses.pause_queues
+
+    def pause_and_empty(conn, outcomes):
+        pause_queues(conn, outcomes)
+        env.app("await queue('mails').empty();", "bull")
+
+    monkeypatch.setattr(pauses, "pause_queues", pause_and_empty)
+    restore = ["restore", env.address, "--into", env.url, "--loss", "all", "--pause"]
+    main.run([*restore, "--yes", "--json"])
+    assert "target.changed" in capsys.readouterr().out
+    assert env.unfinished("mails") == 0
 
 
 def test_restore_from_any_file_is_a_sighting(env):

@@ -398,3 +398,37 @@ def test_new_orphan_is_lost_although_an_export_has_missed_its_queue(backup_env):
         backup_env.export()
     backup_env.restart(backup_env.save())
     assert backup_env.unfinished("mails") == 2
+
+
+@pytest.mark.tier("older-bullmq")
+def test_evicted_scheduler_stays_lost_although_its_job_was_restored_before(backup_env):
+    backup_env.app("await queue('mails').add({}, { repeat: { cron: '0 0 1 1 *' } });", "bull")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    evict_keys(backup_env.server, "bull:mails:repeat")
+    backup_env.export(backup_env.export())
+    assert backup_env.losses() == [({"mails": 1}, False)]
+
+
+@pytest.mark.tier("older-bullmq")
+def test_bull_job_that_was_evicted_before_a_snapshot_is_not_taken_for_a_removal(backup_env):
+    backup_env.app(OLD_JOBS, "bull")
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:5")
+        backup_env.restart(backup_env.save())
+    backup_env.restore_losses()
+    assert backup_env.server.call("EXISTS", "bull:mails:5")
+
+
+def test_restore_reports_a_scheduler_whose_next_job_is_in_no_state(backup_env):
+    backup_env.app("await queue('mails').upsertJobScheduler('daily', { pattern: '0 0 1 1 *' });")
+    backup_env.server.call("DEL", "bull:mails:delayed")
+    backup_env.plant("mails", 3)
+    with backup_env.backed_up():
+        backup_env.app(DRAIN)
+    backup_env.restore_losses(UNDETERMINED)
+    assert [item["id"] for item in backup_env.status()["stuck"]] == ["daily"]
+
+    requeue_orphans(backup_env)
+    assert backup_env.status()["stuck"] == []

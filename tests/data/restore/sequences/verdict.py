@@ -66,7 +66,8 @@ def judge(events, facts):
     for name, queue in SCHEDULERS.items():
         jobs = [job for job in facts.remaining if job.scheduler == name and job.is_runnable]
         is_listed = any(job.startswith("repeat:") for other, job in facts.listed if other == queue)
-        if len(jobs) > 1 or not (jobs or is_listed or queue in facts.reported | facts.stuck):
+        is_doubled = sum(job.state != "active" for job in jobs) > 1  # a start adds the next job
+        if is_doubled or not (jobs or is_listed or queue in facts.reported | facts.stuck):
             verdict["broken schedulers"].append(name)
     return verdict
 

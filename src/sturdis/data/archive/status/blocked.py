@@ -4,16 +4,15 @@ A restore checks its queues like `queues check` and records any stuck jobs in th
 status` then rechecks only those jobs, and fails while any of them is still stuck.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 from msgspec import Struct
 
-from sturdis.access.bullmq import flows
-from sturdis.access.bullmq.next_jobs import NextJobFinder
+from sturdis.access.bullmq import flows, reader, schedulers
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import client, keyspace
-from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.records import restores
 from sturdis.data.archive.records.restores import StuckItem
@@ -32,7 +31,12 @@ MAX_RECORDED = 100
 
 MAX_IDS_SHOWN = 5
 
-_CHECKED_KINDS = (*flows.BLOCKING_KINDS, ProblemKind.SCHEDULER_DEAD, ProblemKind.SCHEDULER_STOPPED)
+_CHECKED_KINDS = (
+    *flows.BLOCKING_KINDS,
+    ProblemKind.SCHEDULER_DEAD,
+    ProblemKind.SCHEDULER_STOPPED,
+    ProblemKind.JOB_LOST,
+)
 
 _STOPPED_REASON = (
     "had no next job. Unless a `limit` was reached, have your application add the schedulers again"
@@ -72,18 +76,38 @@ def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
             db = _resolve_db(conn, queue)
             if problem.kind not in _CHECKED_KINDS or (queue.base, db) not in queue_keys:
                 continue
-            findings = islice(result.findings(problem), MAX_RECORDED)
             name = Queue(queue.prefix, queue.name, db or None)
+            ids: Iterable[bytes] = (finding.name for finding in result.findings(problem))
+            if problem.kind is ProblemKind.JOB_LOST:
+                ids = _find_schedulers_of_orphans(conn, name, ids)
             is_parent = problem.kind in flows.BLOCKING_KINDS
             items = [
-                StuckItem("parent" if is_parent else "scheduler", name, to_text(finding.name))
-                for finding in findings
+                StuckItem("parent" if is_parent else "scheduler", name, to_text(item))
+                for item in islice(ids, MAX_RECORDED)
             ]
             if problem.kind is ProblemKind.SCHEDULER_STOPPED:
                 gaps.append(f"{_format_job_list(items, 'scheduler')} {_STOPPED_REASON}")
             else:
                 stuck |= dict.fromkeys(items)
         return StuckCheckResult([*stuck], [*result.report.gaps, *gaps])
+
+
+def _find_schedulers_of_orphans(
+    conn: RedisConnection, queue: Queue, orphans: Iterable[bytes]
+) -> list[bytes]:
+    """Return the schedulers whose next job has a hash, but is in no state."""
+    if not (jobs := {job for job in orphans if job.startswith(layout.SCHEDULED_JOB_PREFIX)}):
+        return []
+    with (
+        Masters(conn) as masters,
+        keyspace.using_database(master := masters.get_connection(queue), queue.db or 0),
+    ):
+        return [
+            scheduler.id
+            for names in reader.scan_members(master, queue.key(b"repeat"))
+            for scheduler, job in schedulers.read_schedulers(master, queue, names)
+            if job and job.id in jobs
+        ]
 
 
 def record(store: Store, conn: RedisConnection, checked: StuckCheckResult) -> None:
@@ -173,11 +197,7 @@ def _is_parent_stuck(conn: RedisConnection, queue: Queue, parent: bytes) -> bool
 
 
 def _has_no_next_job(conn: RedisConnection, queue: Queue, scheduler: bytes) -> bool:
-    (score,) = execute_pipeline(conn, [("ZSCORE", queue.key("repeat"), scheduler)])
-    if not isinstance(score, bytes):
-        return False
-    ids = NextJobFinder(conn, queue).find_ids({scheduler: layout.parse_due_time(score)})[scheduler]
-    hashes = execute_pipeline(
-        conn, [("HMGET", queue.key(job), "timestamp", "finishedOn") for job in ids]
+    return any(
+        not (job and schedulers.is_pending(conn, queue, job.id))
+        for _scheduler, job in schedulers.read_schedulers(conn, queue, [scheduler])
     )
-    return not any(isinstance(job, tuple) and job[0] and not job[1] for job in hashes)

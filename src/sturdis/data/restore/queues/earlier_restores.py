@@ -22,6 +22,7 @@ from sturdis.data.archive.records.losses import RestoreMarkers
 from sturdis.data.archive.records.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import rollbacks
+from sturdis.data.restore.queues import pauses
 from sturdis.data.restore.queues.flush_baseline import FlushBaseline
 from sturdis.data.restore.queues.outcomes import BlindSpot, QueueRestoreOutcome, RestoreDoubts
 from sturdis.errors import ArchiveError, SturdisError, TargetError
@@ -214,6 +215,7 @@ class _ReceiptWriter:
     def require_token(self, conn: RedisConnection) -> None:
         with Masters(conn) as masters:
             erased = history.find_erased_restores(masters, self._queues_with_token, self._token)
+            erased += pauses.find_resumed_bull_queues(masters, self._outcomes)
         if erased:
             raise TargetError(
                 "target.changed",

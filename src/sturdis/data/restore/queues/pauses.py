@@ -116,6 +116,18 @@ def pause_queues(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome])
                     pausing.pause(master, outcome.queue, outcome.pause_as, note)
 
 
+def find_resumed_bull_queues(
+    masters: Masters, outcomes: Sequence[QueueRestoreOutcome]
+) -> list[Queue]:
+    """Return the Bull queues that have lost a restore's pause, which `empty()` deletes."""
+    reads = {
+        outcome.queue: [("EXISTS", outcome.queue.key("meta-paused"))]
+        for outcome in outcomes
+        if outcome.pause_as == version_detection.LEGACY_BULL_VERSION
+    }
+    return [queue for queue, replies in masters.execute_per_queue(reads).items() if replies == [0]]
+
+
 def take_over_pause(outcome: QueueRestoreOutcome, line: QueueLine) -> QueueLine:
     """Replace a pause that an obliterate may have caused with one that is the restore's own."""
     outcome.has_obliterate_pause = True

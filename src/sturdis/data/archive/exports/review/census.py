@@ -171,7 +171,10 @@ class LiveCensus:
             raise QueueChangedError
         for ids in reader.scan_state_ids(self._conn, self._live_queue, FINISHED_STATES):
             unknown = [
-                job for job in ids if not find_holder(self._ledger, self._queue, to_text(job))
+                job
+                for job in ids
+                if not find_holder(self._ledger, self._queue, to_text(job))
+                and not self._ledger.has(self._queue, "id = ? AND presence != ''", job)
             ]
             reads = [("HEXISTS", self._live_queue.key(job), "timestamp") for job in unknown]
             if 1 in execute_pipeline(self._conn, reads):

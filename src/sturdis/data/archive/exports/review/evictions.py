@@ -50,11 +50,13 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
                 stubs, traceless[queue.name] = _find_stubs(period, queue, conn, live_queue)
                 for serial in stubs:
                     ledger.update(queue, "state = 'waiting', presence = ''", "serial = ?", serial)
+                if stubs:  # the same eviction can have taken a scheduler
+                    queue.unscheduled.clear()
                 if has_drained_ids and not (evictions or stubs):
                     _doubt_drained_job(ledger, queue, traceless[queue.name], conn, live_queue)
             if evictions:
                 _mark_evicted_failures(ledger, queue, conn, live_queue)
-            if evictions and not queue.wipes:
+            if evictions or (period.restart and queue.is_bull):
                 _mark_dangling_ids(ledger, queue, conn, live_queue)
             unexplained -= _count_missing_keys(ledger, queue)
             unexplained -= _mark_childless_parents(ledger, queue, conn, live_queue)
@@ -152,15 +154,16 @@ def _find_stubs(
 def _mark_dangling_ids(
     ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
 ) -> None:
-    """Count an ID that is still waiting as a sighting of its deleted job, which has not run."""
+    """Find the deleted jobs whose ID is still waiting. They have not run, and were not removed."""
     is_missing = f"{IS_EXPECTED} AND presence = '' AND holds_id AND state != 'active'"
     serials = dict(ledger.select(queue, "id, serial", is_missing))
     for ids in reader.scan_state_ids(conn, live_queue, STARTED_STATES) if serials else ():
         listed = [job for job in ids if job in serials]
         hashes = _read_hashes(conn, live_queue, listed, "timestamp")
         for job in (job for job, values in zip(listed, hashes, strict=True) if values == (None,)):
-            ledger.update(queue, "seen = ?", "serial = ?", ledger.advance(), serials[job])
             queue.evicted.add(serials[job])
+            if not queue.wipes:  # otherwise, the ID may be another job's
+                ledger.update(queue, "seen = ?", "serial = ?", ledger.advance(), serials[job])
 
 
 def _mark_evicted_failures(

@@ -231,17 +231,18 @@ class OpenLosses:
         """Yield the jobs that keep a queue's part open, and settle those that were seen."""
         ledger = self._period.ledger
         queue = ledger.get_queue(name)
-        columns = "number, NOT is_lost OR presence = 'present', scheduler, restored_ms"
+        columns = "number, is_lost, presence, scheduler, restored_ms, restored"
         rows = ledger.select(queue, columns, "loss = ?", loss.export_ms)
-        for number, is_seen, scheduler, restored_ms in rows:
+        for number, is_lost, presence, scheduler, restored_ms, restored_step in rows:
             urgency = part.urgencies[number]
+            is_seen = not is_lost or presence == "present"
             # A restore skips a job that its scheduler no longer needs, and marks no failed job.
-            is_optional = (scheduler or urgency == _FAILED_URGENCY) and not restored_ms
-            is_waived = is_optional and part.has_ended_restore
+            is_optional = (scheduler and not presence) or urgency == _FAILED_URGENCY
+            is_waived = is_optional and part.has_ended_restore and not restored_ms
             is_waived = is_waived or scheduler in queue.running_schedulers
             is_stopped = part.is_eviction and scheduler in queue.stopped_schedulers
-            if is_stopped and not (restored_ms or part.has_ended_restore):
-                is_seen = is_waived = False  # noqa: PLW2901
+            if is_stopped and not (restored_step or part.has_ended_restore):
+                is_seen = is_waived = False
             if is_seen:
                 part.settled.add(number)
             elif urgency and urgency >= part.top_urgency and not is_waived:
