@@ -225,3 +225,19 @@ def test_unread_job_from_a_snapshot_is_recognized_only_by_a_custom_id(database, 
     events.apply_change(queue.ledger, queue.queue, change, is_early=True)
 
     assert queue.ledger.has(queue.queue, "is_lost") == is_lost
+
+
+def test_restored_held_job_takes_its_id_from_a_completed_job(database):
+    queue = Simulation(database)
+    held = ["sync", "-1", "jid", "2", "name", "job"]
+    fields = queue.ledger.build_line_fields(queue.queue) | {"deduplication": held}
+    owner = JobLine(id="1", state="active", place="", fields={"timestamp": "4"}, major=5, **fields)
+    queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, owner), has_hash=False)
+    queue.report("2", "waiting", fields={"timestamp": "9"}, place="")
+    queue.report("2", "completed")
+    restore = Restore(time_ms=10, jobs=[RestoredJob(b"1", b"4", "failed")], losses=[1])
+    enter_restore(queue.ledger, queue.queue, restore)
+    queue.report("2", "active")
+
+    states = queue.ledger.select(queue.queue, "timestamp, state", "id = ?", b"2")
+    assert dict(states) == {b"9": "completed", b"4": "active"}

@@ -115,6 +115,8 @@ def _enter_job(
 
     serials = [row.serial]
     if held := _apply_state(ledger, queue, restore, job, row):
+        has_ended = "id = ? AND (state = 'completed' OR is_removed)"
+        ledger.update(queue, "holds_id = 0", has_ended, to_bytes(held.id))
         serials.append(ledger.add_job(queue, held))
     ledger.update(
         queue,
