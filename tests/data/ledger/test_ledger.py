@@ -241,3 +241,23 @@ def test_restored_held_job_takes_its_id_from_a_completed_job(database):
 
     states = queue.ledger.select(queue.queue, "timestamp, state", "id = ?", b"2")
     assert dict(states) == {b"9": "completed", b"4": "active"}
+
+
+@pytest.mark.parametrize("is_held_first", [True, False])
+def test_held_job_that_runs_between_two_batches_of_a_restore_is_not_lost(database, is_held_first):
+    queue = Simulation(database)
+    held = ["sync", "-1", "jid", "2", "name", "job"]
+    fields = queue.ledger.build_line_fields(queue.queue) | {"deduplication": held}
+    saved = {"timestamp": "4", "deid": "sync"}
+    owner = JobLine(id="1", state="active", place="", fields=saved, major=5, **fields)
+    queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, owner), has_hash=False)
+    jobs = [RestoredJob(b"1", b"4", "failed"), RestoredJob(b"2", b"4", "wait")]
+    for time_ms, job in enumerate(reversed(jobs) if is_held_first else jobs, start=10):
+        restore = Restore(time_ms=time_ms, jobs=[job], losses=[1], knows_ids=True)
+        enter_restore(queue.ledger, queue.queue, restore)
+        if job.id == b"2":
+            queue.report("2", "active")
+    queue.report("2", "completed")
+
+    states = queue.ledger.select(queue.queue, "id, state", "1 ORDER BY id")
+    assert states.fetchall() == [(b"1", "failed"), (b"2", "completed")]

@@ -66,20 +66,25 @@ def rediscover_queues(
             queue for queue in names if queue not in skipped
         ):
             with keyspace.using_database(conn, db):
-                snapshots += _read_queues(conn, local_names, candidates.guessed.difference(known))
+                guessed = candidates.guessed.difference(known)
+                snapshots += _read_queues(conn, local_names, guessed, known)
     return snapshots, search.update_coverage(search_result.coverage, masters)
 
 
 def _read_queues(
-    conn: RedisConnection, names: Sequence[Queue], guessed: Container[Queue]
+    conn: RedisConnection,
+    names: Sequence[Queue],
+    guessed: Container[Queue],
+    known: Container[Queue] = (),
 ) -> list[QueueSnapshot]:
     """Read the candidate queues, skipping guessed names that the ACL denies."""
     try:
-        return queues.snapshot_queues(conn, names)
+        return queues.snapshot_queues(conn, names, known=known)
     except RefusedError as error:
         if not ErrorReply(str(error)).is_forbidden:
             raise
-    snapshots = queues.snapshot_queues(conn, [name for name in names if name not in guessed])
+    certain = [name for name in names if name not in guessed]
+    snapshots = queues.snapshot_queues(conn, certain, known=known)
     guessed_names = [name for name in names if name in guessed]
     replies = conn.call_all([("EXISTS", name.key("id")) for name in guessed_names])
     pairs = zip(guessed_names, replies, strict=True)

@@ -1,7 +1,7 @@
 """Reads BullMQ's queues on one server. A snapshot of a queue takes about 20 short commands."""
 
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from types import MappingProxyType
 from typing import NamedTuple
@@ -148,6 +148,7 @@ def snapshot_queues(
     late_ms: int = 0,
     jobs: Mapping[Queue, Collection[bytes]] = MappingProxyType({}),
     are_likely: bool = False,
+    known: Container[Queue] = (),
 ) -> list[QueueSnapshot]:
     """Return a snapshot of each queue, omitting names that turn out not to be queues.
 
@@ -159,6 +160,8 @@ def snapshot_queues(
             a job hash exists for one of these IDs or for the first ID in any state.
         are_likely: Whether most candidates are known to have keys. This saves the round trip
             that rules out the others cheaply, and gives the same result.
+        known: The names that were queues before. Any entry in a state confirms them, since an
+            eviction can take their settings and their first jobs.
     """
     if not are_likely:
         pairs = zip(names, _count_queue_keys(conn, names), strict=True)
@@ -168,9 +171,14 @@ def snapshot_queues(
         conn, (queues.build_snapshot_commands(name, due_ms) for name in names)
     )
     snapshots = list(map(queues.parse_snapshot, names, replies))
-    unconfirmed = _find_unconfirmed_queues(
-        conn, [snapshot for snapshot in snapshots if not snapshot.has_settings]
-    )
+    doubtful = [
+        snapshot
+        for snapshot in snapshots
+        if not (
+            snapshot.has_settings or (snapshot.queue in known and any(snapshot.counts.values()))
+        )
+    ]
+    unconfirmed = _find_unconfirmed_queues(conn, doubtful)
     not_queues = set(unconfirmed) - _find_queues_with_jobs(conn, unconfirmed, jobs)
     confirmed = [
         _clear_stale_pause_note(conn, snapshot)

@@ -13,6 +13,8 @@ from sturdis.data.ledger.table import IS_UNFINISHED, SUPERSEDED, Ledger
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.text import to_bytes
 
+_SIGHTING = "seen = ?1, restored = ?1, restored_ms = ?2, unseen_until_ms = ?3, event = ?4"
+
 
 class RestoredJob(NamedTuple):
     """A job as a restore has written it."""
@@ -78,6 +80,11 @@ def enter_restore(ledger: Ledger, queue: QueueHistory, restore: Restore) -> set[
         known = ledger.select(queue, "id, timestamp", condition, last_step)
         jobs = [RestoredJob(*job) for job in known if restore.may_include(*job)]
     rows = [row for job in jobs if (row := _enter_job(ledger, queue, restore, job, step))]
+    if len(rows) < len(jobs):  # a held job can be written, and run, before the job that held it
+        listed = {job[:2] for job in jobs}
+        for held in _list_held_jobs(ledger, queue, restore.time_ms):
+            if _identify(held) in listed:
+                _enter_held_job(ledger, queue, restore, held, step)
     queue.was_found_deleted |= restore.has_found_deletion
     if restore.has_found_deletion and queue.holes:
         queue.holes[-1].wipe = queue.holes[-1].wipe or "drain"
@@ -113,27 +120,42 @@ def _enter_job(
     if holds_id:
         ledger.update(queue, "holds_id = 0", is_other, row.id, row.serial)
 
-    serials = [row.serial]
     if held := _apply_state(ledger, queue, restore, job, row):
-        has_ended = "id = ? AND (state = 'completed' OR is_removed)"
-        ledger.update(queue, "holds_id = 0", has_ended, to_bytes(held.id))
-        serials.append(ledger.add_job(queue, held))
+        _enter_held_job(ledger, queue, restore, held, step)
     ledger.update(
         queue,
-        "seen_before_restore = coalesce(seen_before_restore, CASE WHEN serial = ?1 THEN seen END),"
-        " seen = ?2, restored = ?2, restored_ms = ?3, event = ?4, holds_id = ?5 OR serial != ?7,"
-        " unseen_until_ms = ?6, is_lost = 0, is_early = 1, is_removed = 0, is_displaced = 0,"
+        f"{_SIGHTING}, holds_id = ?5, is_lost = 0, is_early = 1, is_removed = 0, is_displaced = 0,"
+        " seen_before_restore = coalesce(seen_before_restore, CASE WHEN ?6 THEN seen END),"
         " other_timestamp = NULL",
-        f"serial IN ({', '.join(map(str, serials))})",
-        row.serial if _was_expected(row) else None,
+        "serial = ?7",
         step,
         restore.time_ms,
+        restore.unseen_until_ms,
         max(row.event, restore.event, key=event_sort_key),
         holds_id,
-        restore.unseen_until_ms,
+        _was_expected(row),
         row.serial,
     )
     return row
+
+
+def _list_held_jobs(ledger: Ledger, queue: QueueHistory, time_ms: int) -> list[JobLine]:
+    """Return the jobs that `keepLastIfActive` held back behind the jobs that were active."""
+    owners = ledger.select(queue, "serial", "state = 'active' AND instr(line, ?)", b'"deid"')
+    owner_lines = filter(None, (lines.get_job(ledger, queue, serial) for (serial,) in owners))
+    return [held for line in owner_lines if (held := rules.extract_deferred_job(line, time_ms))]
+
+
+def _enter_held_job(
+    ledger: Ledger, queue: QueueHistory, restore: Restore, held: JobLine, step: int
+) -> None:
+    """Give a row to a held job that a restore has added, unless it has one."""
+    job, timestamp = _identify(held)
+    if ledger.has(queue, "id = ? AND timestamp = ?", job, timestamp):
+        return
+    ledger.update(queue, "holds_id = 0", "id = ? AND (state = 'completed' OR is_removed)", job)
+    values = (step, restore.time_ms, restore.unseen_until_ms, restore.event)
+    ledger.update(queue, _SIGHTING, "serial = ?5", *values, ledger.add_job(queue, held))
 
 
 def _was_expected(row: _Row) -> bool:

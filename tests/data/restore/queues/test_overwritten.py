@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from sturdis.access.connect.server import at_address
+from sturdis.data.archive.exports.changes import ExportBaseline
 from sturdis.data.archive.exports.export_creation import create_export
 from sturdis.data.archive.exports.journal.recorder import JournalRecorder, PollIntervals
 from sturdis.data.archive.stores.store import list_backup_objects
@@ -451,3 +452,57 @@ def test_reused_id_does_not_hide_the_deletion_of_a_bull_queue(backup_env):
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
         assert backup_env.losses() == [({"mails": 4}, False)]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_job_that_ends_without_a_trace_during_an_eviction_is_restored_only_if_it_failed(
+    backup_env, has_failed
+):
+    backup_env.app(build_add_script("mails", 2, "{}"))
+    target = at_address(backup_env.url)
+    pace = PollIntervals(read_seconds=0.01, look_seconds=3600)
+    end = "moveToFailed(new Error('no data')," if has_failed else "moveToCompleted(1,"
+    with closing(JournalRecorder(target, backup_env.store, lambda _notice: None, pace)) as journal:
+        export = partial(create_export, target, backup_env.store, HOUR_MS, journal=journal)
+        record = export()
+        backup_env.server.call("EXPIRE", "bull:mails:1", 9999)
+        evict_counter(backup_env.server)
+        backup_env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        job = "await new library.Worker('mails', null, { connection }).getNextJob('token')"
+        backup_env.app(f"await ({job}).{end} 'token', false)")
+        backup_env.server.call("DEL", "bull:mails:1")
+        journal.sync()
+        backup_env.server.call("DEL", "bull:mails:events")
+        export(previous=record)
+    sturdis("restore", backup_env.address, "--into", backup_env.url, "--loss", "all", "--yes")
+    assert backup_env.server.call("EXISTS", "bull:mails:1") == has_failed
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_export_keeps_a_queue_whose_settings_and_newest_job_were_evicted(backup_env):
+    backup_env.app(OLD_JOBS)
+    export = partial(create_export, at_address(backup_env.url), backup_env.store, HOUR_MS)
+    with closing(ExportBaseline(HOUR_MS)) as baseline:
+        record = export(baseline=baseline)
+        evict_counter(backup_env.server)
+        backup_env.server.call("DEL", "bull:mails:meta", "bull:mails:12")
+        record = export(baseline=baseline, previous=record)
+    assert [(loss.kind, loss.jobs) for loss in record.losses] == [("eviction", 1)]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_held_job_of_a_restored_orphan_does_not_overwrite_a_new_job(backup_env):
+    options = "{ deduplication: { id: 'sync', keepLastIfActive: true } }"
+    add = build_add_script("mails", 1, options)
+    backup_env.app(f"{add} {START_JOB} {add}")
+    with backup_env.backed_up():
+        evict_counter(backup_env.server)
+        backup_env.server.call("DEL", "bull:mails:active", "bull:mails:1:lock")
+        backup_env.server.call("SET", "bull:mails:id", 1)
+        backup_env.app("await queue('mails').add('new', {}, { delay: 36e5 })")
+    args = ("--into", backup_env.url, "--loss", "all", "--rerun-active", "--yes")
+    assert sturdis("restore", backup_env.address, *args).returncode == 0
+    backup_env.app(build_finish_script("mails", 1))
+    assert backup_env.server.call("HGET", "bull:mails:2", "name") == b"new"
+    assert backup_env.server.call("LLEN", "bull:mails:wait") == 1

@@ -139,6 +139,14 @@ end
 
 local released_keys = {}  -- the deduplication keys that lose their owner in this batch
 
+-- Removes a held job's generated id if a new job has it. BullMQ then generates another.
+local function drop_taken_id(name, id, is_reserved)
+  if type(id) ~= "string" or not id:match("^%d+$") then return end
+  if call("EXISTS", base .. id) == 1 or is_reserved and is_reserved(id) then
+    write_later("HDEL", base .. "dn:" .. name, "jid")
+  end
+end
+
 -- Restores a job's deduplication key, unless it has expired or a newer job owns it.
 local function deduplicate(job, first, last)
   local id, name, ends = job.id, ARGV[first], tonumber(ARGV[first + 1])
@@ -160,11 +168,7 @@ local function deduplicate(job, first, last)
     write_later("DEL", base .. "dn:" .. name)
     write_later("HSET", base .. "dn:" .. name, unpack(ARGV, first + 2, last))
     for at = first + 2, last, 2 do
-      local held = ARGV[at] == "jid" and ARGV[at + 1]:match("^%d+$")
-      -- A new job has the id that was generated for it. Without one, BullMQ generates another.
-      if held and (call("EXISTS", base .. held) == 1 or is_held(held)) then
-        write_later("HDEL", base .. "dn:" .. name, "jid")
-      end
+      if ARGV[at] == "jid" then drop_taken_id(name, ARGV[at + 1], is_held) end
     end
   end
 end
@@ -496,7 +500,11 @@ local function restore(job)
   if verdict == "stub" or needs_keys and has_stale_state(job) then
     clear_states(job.id)
   end
-  if job.is_new and job.deduplication ~= "" then drop_held_copy(job, keys[1]) end
+  if job.deduplication ~= "" then
+    if job.is_new then drop_held_copy(job, keys[1]) end
+    -- An eviction can reset the counter and leave the held job.
+    drop_taken_id(job.deduplication, redis.pcall("HGET", base .. "dn:" .. job.deduplication, "jid"))
+  end
   if job.part == "failed" then release_key(job) end
   if verdict == "unplaced" then adopt(job, keys[1]) end
   local is_released = false

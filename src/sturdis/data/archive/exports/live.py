@@ -190,7 +190,7 @@ def read_states(
     """Return the states of the named queues that exist in the selected database."""
     return {
         snapshot.queue: _read_state(conn, snapshot, master)
-        for snapshot in queues.snapshot_queues(conn, names)
+        for snapshot in queues.snapshot_queues(conn, names, known={*names})
     }
 
 

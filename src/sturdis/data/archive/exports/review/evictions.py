@@ -67,15 +67,26 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
     may_evict_jobs = unexplained > 0 and live.may_any_master_evict_jobs(server.masters)
     for queue in ledger.changed_queues:
         for serial in traceless[queue.name] if may_evict_jobs else ():
-            changes = "state = 'waiting', unseen_until_ms = ?"
-            ledger.update(
-                queue, changes, "serial = ? AND state != 'active'", clock.now_ms(), serial
-            )
+            _doubt_end(ledger, queue, serial)
         # If both of its keys are evicted, a scheduler looks as if the application had removed it.
         if unexplained < evictions:
             queue.unscheduled.clear()
         with server.select(queue.name) as (conn, live_queue):
             _mark_stopped_schedulers(period, queue, conn, live_queue)
+
+
+def _doubt_end(ledger: Ledger, queue: QueueHistory, serial: int) -> None:
+    """Reopen a job that has ended and left no hash, since it may have run without its data."""
+    # No retention explains why this job is gone, and it has not succeeded in either case.
+    is_deleted = "serial = ? AND state = 'failed' AND NOT instr(line, ?)"
+    if ledger.has(queue, is_deleted, serial, b"removeOnFail"):
+        ledger.update(queue, "state = 'waiting', was_unsure = 1", "serial = ?", serial)
+        queue.evicted.add(serial)
+        return
+    # It was gone before any later deletion, which therefore says nothing about it.
+    changes = "state = 'waiting', seen = ?, unseen_until_ms = ?"
+    values = (ledger.advance(), clock.now_ms(), serial)
+    ledger.update(queue, changes, "serial = ? AND state != 'active'", *values)
 
 
 def _is_stub(values: Reply) -> bool:

@@ -315,7 +315,8 @@ def _may_be_back(
         return True
     if name in loss.quiet or (exported and is_unchanged(exported, later)):
         return False
-    has_orphans = exported and exported.counts.get(ORPHANED)
+    # An export can miss a queue whose settings were evicted.
+    has_orphans = exported.counts.get(ORPHANED) if exported else loss.kind == "eviction"
     # A snapshot can have the jobs, and the application can register its schedulers again.
     missing = dict(zip(loss.queues, loss.counts, strict=False)).get(name, 0)
     has_enough = now.jobs - now.counts.get("completed", 0) >= missing
