@@ -506,3 +506,15 @@ def test_held_job_of_a_restored_orphan_does_not_overwrite_a_new_job(backup_env):
     backup_env.app(build_finish_script("mails", 1))
     assert backup_env.server.call("HGET", "bull:mails:2", "name") == b"new"
     assert backup_env.server.call("LLEN", "bull:mails:wait") == 1
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_job_that_is_restored_as_failed_does_not_run_in_place_of_a_deleted_job(backup_env):
+    backup_env.app(build_add_script("mails", 1, "{}") + START_JOB)
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+        backup_env.app("await queue('mails').add('new', {}, { delay: 36e5 })")
+        backup_env.server.call("DEL", "bull:mails:1")
+    backup_env.restore_losses()
+    assert backup_env.server.call("ZRANGE", "bull:mails:failed", 0, -1) == (b"1",)
+    assert backup_env.server.call("ZCARD", "bull:mails:delayed") == 0

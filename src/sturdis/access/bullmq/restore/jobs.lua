@@ -274,7 +274,8 @@ end
 -- Returns whether a job's id is still in a sorted set from which it would run twice, or be deleted by retention.
 local function has_stale_state(job)
   for _, part in ipairs(used_states) do
-    local is_harmful = part == "waiting-children" or job.mark ~= "" and part ~= job.part
+    local would_run = part ~= "completed" and part ~= "failed"
+    local is_harmful = part == "waiting-children" or part ~= job.part and (would_run or job.mark ~= "")
     if is_harmful and call("ZSCORE", base .. part, job.id) then return true end
   end
   return false
