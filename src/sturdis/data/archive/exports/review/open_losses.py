@@ -243,7 +243,11 @@ class OpenLosses:
             is_stopped = part.is_eviction and scheduler in queue.stopped_schedulers
             if is_stopped and not (restored_step or part.has_ended_restore):
                 is_seen = is_waived = False
+            # A correction can bring back all unfinished jobs, but only a restore the failed ones.
+            is_urgent = urgency >= part.top_urgency or (
+                urgency == _FAILED_URGENCY and loss.kind == "rollback"
+            )
             if is_seen:
                 part.settled.add(number)
-            elif urgency and urgency >= part.top_urgency and not is_waived:
+            elif urgency and is_urgent and not is_waived:
                 yield number
