@@ -1,14 +1,20 @@
 """`archive status` leaves present jobs out of the ledger, and still finds every loss."""
 
 import random
-from contextlib import ExitStack
+import tempfile
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.connect.server import at_address
-from sturdis.data.archive.exports import inventory
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import live, storage
+from sturdis.data.archive.exports.review import run as review
 from sturdis.data.archive.exports.review import screening
-from sturdis.data.ledger.table import Ledger
+from sturdis.data.archive.exports.review.period import Period
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.ledger import table
 from tests.support.backup_sites import ExportsEnv, build_add_script, build_finish_script
 from tests.support.journals import node_application
 
@@ -27,62 +33,67 @@ DELETIONS = (
     "",
     "await queue('mails').drain();",
     "await queue('mails').clean(0, 20, 'delayed');",
-    *(("DEL", f"bull:mails:{key}") for key in ("wait", "delayed", "55")),
+    *(("DEL", f"bull:mails:{key}") for key in ("wait", "delayed", "555")),
 )
 
 
+def build_bulk_script(number, options="{}"):
+    """The data makes an export larger than `screening.WINDOW_BYTES`."""
+    job = f"{{ name: 'job', data: {{ text: 'x'.repeat(2500) }}, opts: {options} }}"
+    return f"await queue('mails').addBulk(Array({number}).fill({job}));"
+
+
 @pytest.fixture
-def env(tmp_path, monkeypatch):
-    monkeypatch.setattr(screening, "PAGE_SIZE", 5)
-    monkeypatch.setattr(screening, "WINDOW_BYTES", 1000)
+def env(tmp_path):
     with ExitStack() as stack:
         env = ExportsEnv(tmp_path, stack)
         env.run = stack.enter_context(node_application(env.server.port))
-        env.run(build_add_script("mails", 30, "{}") + build_add_script("mails", 40))
-        env.run(build_add_script("mails", 20, "{ delay: 36e5 }") + build_finish_script("mails", 12))
-        env.export()
+        env.run(build_bulk_script(1500) + build_bulk_script(1000, "{ delay: 36e5 }"))
+        env.run(build_finish_script("mails", 12))
+        env.record = env.export()
         yield env
 
 
-def read_losses(env):
-    status = inventory.check_status(env.store, at_address(env.url))
-    lags = [(lag.queue, lag.cause) for lag in status.coverage.lags]
-    return [(loss.kind, loss.counts) for loss in (*status.held, *status.quiet)], lags
+@contextmanager
+def pairing_server(env):
+    with at_address(env.url).link() as conn, Masters(conn) as masters:
+        yield live.pair_server(masters, None, env.record)
+
+
+def read_losses(env, *, is_screened):
+    scratch = FolderStore(tempfile.mkdtemp(dir=env.folder))
+    with pairing_server(env) as server:
+        request = review.Review(env.store, server, scratch, is_check=is_screened)
+        findings = review.compare_with_server(request, env.record)
+    lags = [(lag.queue, lag.cause) for lag in findings.coverage.lags]
+    return [(loss.kind, loss.counts) for loss in findings.losses], lags
 
 
 @pytest.mark.parametrize("seed", range(2 * len(DELETIONS)))
-def test_result_is_the_same_as_with_all_jobs(env, monkeypatch, seed):
+def test_result_is_the_same_as_with_all_jobs(env, seed):
     generator = random.Random(seed)  # noqa: S311  no secret
     deletion = DELETIONS[seed % len(DELETIONS)]
     for step in (*generator.choices(ORDINARY_USE, k=3), deletion, ORDINARY_USE[0]):
         env.run(step) if isinstance(step, str) else env.server.call(*step)
 
-    screened = read_losses(env)
-    monkeypatch.setattr(screening, "omit_present_jobs", lambda export, *_others: export)
-    assert screened == read_losses(env)
+    screened = read_losses(env, is_screened=True)
+    assert screened == read_losses(env, is_screened=False)
     assert deletion or not screened[0]
 
 
-def test_ordinary_use_loads_only_a_few_jobs(env, monkeypatch):
+def test_ordinary_use_leaves_most_jobs_out(env):
     env.run("".join(ORDINARY_USE))
-    loaded = []
-    add_jobs = Ledger.add_initial_jobs
-
-    def count_jobs(ledger, queue, jobs):
-        jobs = [*jobs]
-        loaded.extend(jobs)
-        add_jobs(ledger, queue, jobs)
-
-    monkeypatch.setattr(Ledger, "add_initial_jobs", count_jobs)
-    assert read_losses(env)[0] == []
-    assert 0 < len(loaded) < 30
+    with pairing_server(env) as server, temporary_database(table.SCHEMA) as database:
+        export = storage.read(env.store, env.record)
+        states = server.read_states(env.record.queue_names)
+        needed = screening.omit_present_jobs(export, Period(database, env.record), server, states)
+        assert 0 < b"".join(needed).count(b"\n") < env.record.jobs / 2
+    assert read_losses(env, is_screened=True)[0] == []
 
 
-def test_omitted_jobs_that_new_ones_overwrite_are_lost(env, monkeypatch):
-    monkeypatch.setattr(screening, "PAGE_SIZE", 1)
+def test_omitted_jobs_that_new_ones_overwrite_are_lost(env):
     env.server.call("DEL", "bull:mails:id")
-    env.run(build_add_script("mails", 100))
-    screened = read_losses(env)
-    monkeypatch.setattr(screening, "omit_present_jobs", lambda export, *_others: export)
+    env.run(build_bulk_script(2600))
+    screened = read_losses(env, is_screened=True)
     assert screened[0]
-    assert screened == read_losses(env)
+    assert screened == read_losses(env, is_screened=False)

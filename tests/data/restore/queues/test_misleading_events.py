@@ -3,6 +3,7 @@
 import json
 import signal
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -12,18 +13,15 @@ from sturdis.access.bullmq.restore.targets import JobRestoreOptions, resolve_des
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.access.redis.masters import Masters
-from sturdis.cli import main
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.journal.recorder import MAX_READ_GAP_SECONDS
-from sturdis.data.archive.records import receipts
-from sturdis.data.restore.queues import pauses
 from sturdis.errors import TargetError
 from tests.data.restore.live.deployment import Deployment
 from tests.support.backup_sites import ExportsEnv, build_add_script, build_finish_script
 from tests.support.evictions import evict_keys
 from tests.support.journals import node_application
 from tests.support.running import sturdis
-from tests.support.servers import wait_until
+from tests.support.servers import LOOPBACK, TriggeringProxy, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -97,38 +95,30 @@ def test_restore_stops_if_the_queue_is_deleted_again(env, tmp_path):
     assert env.server.call("DBSIZE") == 0
 
 
-def test_restore_stops_if_a_flush_follows_its_receipt(env, monkeypatch, capsys):
+def restore_with_late_deletion(env, delete, *options):
+    """Delete jobs after the restore has stored its receipt and paused, and return its output."""
+    with TriggeringProxy(env.server.port) as proxy:
+        proxy.action = delete
+        proxy.trigger = b"HEXISTS\r\n$26\r\nbull:mails:sturdis:removed\r\n$24\r\nrestore@"
+        args = ("--into", f"redis://{LOOPBACK}:{proxy.port}", "--loss", "all", *options)
+        return sturdis("restore", env.address, *args, "--yes", "--json").stdout
+
+
+def test_restore_stops_if_a_flush_follows_its_receipt(env):
     env.app(build_add_script("mails", 4))
     with env.backed_up():
         env.server.call("FLUSHALL")
-    save = receipts.save
-
-    def save_and_flush(store, receipt):
-        save(store, receipt)
-        monkeypatch.undo()
-        env.server.call("FLUSHALL")
-
-    monkeypatch.setattr(receipts, "save", save_and_flush)
-    main.run(["restore", env.address, "--into", env.url, "--loss", "all", "--yes", "--json"])
-    assert "target.changed" in capsys.readouterr().out
+    assert "target.changed" in restore_with_late_deletion(env, lambda: env.server.call("FLUSHALL"))
     assert env.server.call("EXISTS", "bull:mails:wait", "bull:mails:paused") == 0
 
 
 @pytest.mark.tier("older-bullmq")
-def test_restore_stops_if_a_bull_queue_loses_its_pause(env, monkeypatch, capsys):
+def test_restore_stops_if_a_bull_queue_loses_its_pause(env):
     env.app(build_add_script("mails", 3), "bull")
     with env.backed_up():
         env.server.call("FLUSHALL")
-    pause_queues = pauses.pause_queues
-
-    def pause_and_empty(conn, outcomes):
-        pause_queues(conn, outcomes)
-        env.app("await queue('mails').empty();", "bull")
-
-    monkeypatch.setattr(pauses, "pause_queues", pause_and_empty)
-    restore = ["restore", env.address, "--into", env.url, "--loss", "all", "--pause"]
-    main.run([*restore, "--yes", "--json"])
-    assert "target.changed" in capsys.readouterr().out
+    empty = partial(env.app, "await queue('mails').empty();", "bull")
+    assert "target.changed" in restore_with_late_deletion(env, empty, "--pause")
     assert env.unfinished("mails") == 0
 
 
