@@ -82,7 +82,7 @@ def test_restores_from_undo_file_and_export(server, tmp_path):
     queues("export", "--output", "all.jsonl")
     assert not list(tmp_path.glob("*.partial"))
     server.call("FLUSHALL")
-    assert queues("restore", "all.jsonl", "--yes") == 3
+    assert queues("restore", "all.jsonl", "--no-pause", "--yes") == 3
 
 
 @pytest.mark.slow

@@ -164,7 +164,7 @@ def run_queue_commands(pod, conn):
     yield queues("clean", "mails", "--yes")
     queues("export", "-o", file)
     yield queues("remove", "mails", "4", "--yes")
-    yield queues("restore", file, "--yes")
+    yield queues("restore", file, "--again", "--yes")
     conn().call("DEL", "bull:mails:5")
     yield queues("repair", "mails", "--yes")
 

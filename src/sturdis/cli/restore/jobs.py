@@ -247,7 +247,9 @@ def _restore(
 
         if not plan.is_empty:
             origin.prepare(conn)
-        try:
+        with ExitStack() as if_stopped:
+            if origin.if_stopped:
+                if_stopped.callback(output.text, format_notes(origin.if_stopped), err=True)
             result = restore.restore(
                 conn,
                 path,
@@ -257,10 +259,7 @@ def _restore(
                 require_intact=(lambda: None) if plan.is_empty else require_intact,
                 **asdict(options),
             )
-        except BaseException:
-            if origin.if_stopped:
-                output.text(format_notes(origin.if_stopped), err=True)
-            raise
+            if_stopped.pop_all()
         origin.conclude(conn)
         return result
 

@@ -134,6 +134,9 @@ def _was_taken_before_restore(
     """Return whether a new job had an ID throughout a restore, which has then renamed `holder`."""
     if queue.is_bull or not (holder.restored and change.added and change.may_have_generated_id):
         return False
+    # A restore's markers show the IDs that it has written.
+    if any(seen.step == holder.restored and seen.knows_ids for seen in queue.restores):
+        return False
     # An earlier add is the restored job's own, from the export or from a snapshot.
     census = event_sort_key(queue.census_event) if holder.is_initial else (ledger.start_ms,)
     added, restored, last = map(event_sort_key, (change.added, holder.event, change.event))

@@ -28,6 +28,8 @@ class RestoreSighting(NamedTuple):
     """The queue's ID counter at that point."""
     is_erased: bool
     """Whether the server has lost the restore's markers since, which proves a deletion."""
+    knows_ids: bool
+    """Whether it is known which jobs it has renamed."""
 
 
 @dataclass

@@ -89,7 +89,8 @@ def enter_restore(ledger: Ledger, queue: QueueHistory, restore: Restore) -> set[
     if restore.has_found_deletion and queue.holes:
         queue.holes[-1].wipe = queue.holes[-1].wipe or "drain"
     if rows:
-        queue.restores.append(RestoreSighting(step, restore.counter, restore.is_erased))
+        sighting = RestoreSighting(step, restore.counter, restore.is_erased, restore.knows_ids)
+        queue.restores.append(sighting)
     return {row.loss for row in rows if row.loss is not None}
 
 

@@ -2,7 +2,7 @@
 
 import json
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 
 import pytest
@@ -14,10 +14,15 @@ from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import storage
-from sturdis.data.archive.exports.journal.recorder import MAX_READ_GAP_SECONDS
+from sturdis.data.archive.exports.export_creation import create_export
+from sturdis.data.archive.exports.journal.recorder import (
+    MAX_READ_GAP_SECONDS,
+    JournalRecorder,
+    PollIntervals,
+)
 from sturdis.errors import TargetError
 from tests.data.restore.live.deployment import Deployment
-from tests.support.backup_sites import ExportsEnv, build_add_script, build_finish_script
+from tests.support.backup_sites import HOUR_MS, ExportsEnv, build_add_script, build_finish_script
 from tests.support.evictions import evict_keys
 from tests.support.journals import node_application
 from tests.support.running import sturdis
@@ -150,3 +155,21 @@ def test_late_bull_messages_do_not_end_the_older_jobs_with_their_ids(tmp_path):
         clock.sleep(MAX_READ_GAP_SECONDS + 0.5)
         site.backup.send_signal(signal.SIGCONT)
         assert list_missing(site.url, site.store).keys() == {*map(str, range(1, 13))}
+
+
+def test_restored_jobs_that_ran_are_no_loss_if_the_backup_stopped_right_after_the_flush(env):
+    env.app(build_add_script("mails", 5))
+    target = at_address(env.url)
+    with closing(
+        JournalRecorder(target, env.store, lambda _notice: None, PollIntervals(0.01, 3600))
+    ) as journal:
+        create_export(target, env.store, HOUR_MS, journal=journal)
+        env.server.call("FLUSHALL")
+        journal.sync()
+    env.restore_losses()
+    env.app(build_finish_script("mails", 3))
+    with closing(
+        JournalRecorder(target, env.store, lambda _notice: None, PollIntervals(0.01, 3600))
+    ) as journal:
+        create_export(target, env.store, HOUR_MS, journal=journal)
+    assert env.losses() == []

@@ -113,15 +113,18 @@ def _doubt_drained_job(
     Of the jobs that were ahead of the scheduler's job, it is the last to have run.
     """
     is_dropped = f"scheduler NOT NULL AND presence = 'unplaced' AND {IS_EXPECTED}"
-    events = [event for (event,) in ledger.select(queue, "event", is_dropped)]
+    dropped = ledger.select(queue, "event, changed", is_dropped).fetchall()
     reads = [("LINDEX", live_queue.key(part), -1) for part in ("wait", "paused")]
     next_jobs = as_byte_strings(tuple(execute_pipeline(conn, reads)))
-    if not events or (None,) in _read_hashes(conn, live_queue, next_jobs, "timestamp"):
+    if not dropped or (None,) in _read_hashes(conn, live_queue, next_jobs, "timestamp"):
         return  # the drain was in an earlier period, or the ID has yet to run
     is_ahead = f"serial IN ({', '.join(map(str, traceless))}) AND scheduler IS NULL"
-    is_ahead += " AND (is_initial OR CAST(timestamp AS INTEGER) <= ?) ORDER BY changed DESC LIMIT 1"
-    dropped_ms = max(map(lines.get_event_ms, events))
-    for (serial,) in ledger.select(queue, "serial", is_ahead, dropped_ms).fetchall():
+    is_ahead += " AND (is_initial OR CAST(timestamp AS INTEGER) <= ?)"
+    # A job that ran before the scheduler's job was waiting also ran before the drain.
+    is_ahead += " AND changed > ? ORDER BY changed DESC LIMIT 1"
+    dropped_ms = max(lines.get_event_ms(event) for event, _step in dropped)
+    first_step = min(step for _event, step in dropped)
+    for (serial,) in ledger.select(queue, "serial", is_ahead, dropped_ms, first_step).fetchall():
         ledger.update(queue, "state = 'waiting', was_unsure = 1", "serial = ?", serial)
 
 

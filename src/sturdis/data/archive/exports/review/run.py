@@ -119,7 +119,9 @@ def compare_with_export(
             for queue in period.ledger.changed_queues:
                 now = later.queues.get(queue.name)
                 is_unread = now and now.progress.last_event and not queue.cursor
-                if queue.name not in followed or (is_unread and not queue.holes):
+                # After a later deletion, the events that the export has seen are gone.
+                is_stale = any(hole.until_ms >= later.time_ms for hole in queue.holes)
+                if queue.name not in followed or (is_unread and not is_stale):
                     _catch_up(review, period, queue, now)
                 if not review.is_historical:
                     _enter_last_restores(period, finder, queue)
