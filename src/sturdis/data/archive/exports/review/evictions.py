@@ -59,7 +59,7 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
             if evictions or (period.restart and queue.is_bull):
                 _mark_dangling_ids(ledger, queue, conn, live_queue)
             unexplained -= _count_missing_keys(ledger, queue)
-            unexplained -= _mark_childless_parents(ledger, queue, conn, live_queue)
+            unexplained -= _mark_childless_parents(period, queue, conn, live_queue)
     if not evictions:
         return
 
@@ -225,9 +225,10 @@ def _count_missing_keys(ledger: Ledger, queue: QueueHistory) -> int:
 
 
 def _mark_childless_parents(
-    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+    period: Period, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
 ) -> int:
     """Mark the waiting parents that have no set of children as orphans, and count the new ones."""
+    ledger = period.ledger
     condition = (
         f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_HAS_CONTENT}"
     )
@@ -247,6 +248,8 @@ def _mark_childless_parents(
         if replies[0] == 0 and replies[1] is not None:
             ledger.update(queue, "presence = 'unplaced'", "serial = ?", serial)
             count += not is_lost
+            if period.feeds[queue.name].has_open_eviction:  # an export can predate its damage
+                queue.evicted.add(serial)
     return count
 
 

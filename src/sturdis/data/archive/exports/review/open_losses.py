@@ -121,6 +121,7 @@ class OpenLosses:
         for name, part in parts.items():
             self._parts[loss.export_ms, name] = part
             self._loaded[name].append(loss)
+            self._period.feeds[name].has_open_eviction |= part.is_eviction
             if not (feed := self._period.feeds[name]).exported:
                 feed.earlier_export_ms = self._base_times[loss.export_ms]
 

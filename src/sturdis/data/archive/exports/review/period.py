@@ -70,6 +70,8 @@ class QueueFeed:
     """For Bull, the most recently generated job ID."""
     evicted_after: str | None = None
     """The last event before evictions were first detected."""
+    has_open_eviction: bool = False
+    """Whether the ledger has jobs that an earlier eviction took from the queue."""
     obliterated_ms: int = 0
     """When the queue was deleted, if its last change has `JournalBlock.is_obliterate`."""
     sampled_events: list[str] = field(default_factory=list)
