@@ -29,6 +29,9 @@ from sturdis.model.replies import Reply, as_byte_strings, as_int
 
 _HAS_CONTENT = "line IS NOT NULL AND NOT is_removed"
 
+_MAX_JOBS_AHEAD = 1_000
+"""How many jobs, such as released parents, can get ahead of the ID that a drain has left."""
+
 
 def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> None:
     """Mark the jobs that ran, or may have run, without their data, and the stuck ones."""
@@ -114,8 +117,8 @@ def _doubt_drained_job(
     """
     is_dropped = f"scheduler NOT NULL AND presence = 'unplaced' AND {IS_EXPECTED}"
     dropped = ledger.select(queue, "event, changed", is_dropped).fetchall()
-    reads = [("LINDEX", live_queue.key(part), -1) for part in ("wait", "paused")]
-    next_jobs = as_byte_strings(tuple(execute_pipeline(conn, reads)))
+    reads = [("LRANGE", live_queue.key(part), -_MAX_JOBS_AHEAD, -1) for part in ("wait", "paused")]
+    next_jobs = [job for ids in execute_pipeline(conn, reads) for job in as_byte_strings(ids)]
     if not dropped or (None,) in _read_hashes(conn, live_queue, next_jobs, "timestamp"):
         return  # the drain was in an earlier period, or the ID has yet to run
     is_ahead = f"serial IN ({', '.join(map(str, traceless))}) AND scheduler IS NULL"
