@@ -124,6 +124,7 @@ class _ProtectedSite:
         production.instance.wait_for_checks(2)
         self._stop(self._copy.instance)
         self._stop(production.instance)
+        production.resume_queue()  # a restore pauses it if the jobs may be another deployment's
         return production.run_jobs(), self._copy_jobs + self._copy.run_jobs()
 
     def _recover(self):

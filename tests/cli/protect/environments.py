@@ -83,6 +83,9 @@ class Environment:
         self._run_application("add", *tokens)
         return tokens
 
+    def resume_queue(self):
+        self._run_application("resume")
+
     def run_jobs(self):
         return self._run_application("run").split()
 
