@@ -13,7 +13,7 @@ from sturdis.data.ledger.table import IS_UNFINISHED, SUPERSEDED, Ledger
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.text import to_bytes
 
-_SIGHTING = "seen = ?1, restored = ?1, restored_ms = ?2, unseen_until_ms = ?3, event = ?4"
+_SIGHTING_SQL = "seen = ?1, restored = ?1, restored_ms = ?2, unseen_until_ms = ?3, event = ?4"
 
 
 class RestoredJob(NamedTuple):
@@ -125,9 +125,9 @@ def _enter_job(
         _enter_held_job(ledger, queue, restore, held, step)
     ledger.update(
         queue,
-        f"{_SIGHTING}, holds_id = ?5, is_lost = 0, is_early = 1, is_removed = 0, is_displaced = 0,"
+        f"{_SIGHTING_SQL}, holds_id = ?5, is_lost = 0, is_early = 1, is_removed = 0,"
         " seen_before_restore = coalesce(seen_before_restore, CASE WHEN ?6 THEN seen END),"
-        " other_timestamp = NULL",
+        " is_displaced = 0, other_timestamp = NULL",
         "serial = ?7",
         step,
         restore.time_ms,
@@ -156,7 +156,7 @@ def _enter_held_job(
         return
     ledger.update(queue, "holds_id = 0", "id = ? AND (state = 'completed' OR is_removed)", job)
     values = (step, restore.time_ms, restore.unseen_until_ms, restore.event)
-    ledger.update(queue, _SIGHTING, "serial = ?5", *values, ledger.add_job(queue, held))
+    ledger.update(queue, _SIGHTING_SQL, "serial = ?5", *values, ledger.add_job(queue, held))
 
 
 def _was_expected(row: _Row) -> bool:

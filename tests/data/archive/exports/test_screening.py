@@ -48,7 +48,7 @@ def env(tmp_path):
     with ExitStack() as stack:
         env = ExportsEnv(tmp_path, stack)
         env.run = stack.enter_context(node_application(env.server.port))
-        env.run(build_bulk_script(1500) + build_bulk_script(1000, "{ delay: 36e5 }"))
+        env.run(build_bulk_script(3000) + build_bulk_script(1500, "{ delay: 36e5 }"))
         env.run(build_finish_script("mails", 12))
         env.record = env.export()
         yield env
@@ -87,13 +87,13 @@ def test_ordinary_use_leaves_most_jobs_out(env):
         export = storage.read(env.store, env.record)
         states = server.read_states(env.record.queue_names)
         needed = screening.omit_present_jobs(export, Period(database, env.record), server, states)
-        assert 0 < b"".join(needed).count(b"\n") < env.record.jobs / 2
+        assert 0 < b"".join(needed).count(b"\n") < env.record.jobs / 3
     assert read_losses(env, is_screened=True)[0] == []
 
 
 def test_omitted_jobs_that_new_ones_overwrite_are_lost(env):
     env.server.call("DEL", "bull:mails:id")
-    env.run(build_bulk_script(2600))
+    env.run(build_bulk_script(4600))
     screened = read_losses(env, is_screened=True)
     assert screened[0]
     assert screened == read_losses(env, is_screened=False)

@@ -87,9 +87,9 @@ def _doubt_end(ledger: Ledger, queue: QueueHistory, serial: int) -> None:
         queue.evicted.add(serial)
         return
     # It was gone before any later deletion, which therefore says nothing about it.
-    changes = "state = 'waiting', seen = ?, unseen_until_ms = ?"
+    reopen_sql = "state = 'waiting', seen = ?, unseen_until_ms = ?"
     values = (ledger.advance(), clock.now_ms(), serial)
-    ledger.update(queue, changes, "serial = ? AND state != 'active'", *values)
+    ledger.update(queue, reopen_sql, "serial = ? AND state != 'active'", *values)
 
 
 def _is_stub(values: Reply) -> bool:
@@ -117,10 +117,12 @@ def _doubt_drained_job(
     """
     is_dropped = f"scheduler NOT NULL AND presence = 'unplaced' AND {IS_EXPECTED}"
     dropped = ledger.select(queue, "event, changed", is_dropped).fetchall()
+    if not dropped:
+        return  # the drain was in an earlier period
     reads = [("LRANGE", live_queue.key(part), -_MAX_JOBS_AHEAD, -1) for part in ("wait", "paused")]
     next_jobs = [job for ids in execute_pipeline(conn, reads) for job in as_byte_strings(ids)]
-    if not dropped or (None,) in _read_hashes(conn, live_queue, next_jobs, "timestamp"):
-        return  # the drain was in an earlier period, or the ID has yet to run
+    if (None,) in _read_hashes(conn, live_queue, next_jobs, "timestamp"):
+        return  # the ID has yet to run
     is_ahead = f"serial IN ({', '.join(map(str, traceless))}) AND scheduler IS NULL"
     is_ahead += " AND (is_initial OR CAST(timestamp AS INTEGER) <= ?)"
     # A job that ran before the scheduler's job was waiting also ran before the drain.
