@@ -102,6 +102,8 @@ class QueueHistory:
     unread_step: int = -1
     unread_ms: int = 0
     """The step and the time of the last of those reads."""
+    untracked_step: int = -1
+    """The step of the last of those reads that followed a restart."""
     claims: dict[str, KeyClaim] = field(default_factory=dict)
     """For each deduplication ID, the last unread job that its key has referred to."""
     key_changes: dict[str, int] = field(default_factory=dict)

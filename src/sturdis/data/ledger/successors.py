@@ -24,6 +24,13 @@ class _MissingJob(NamedTuple):
     seen: int
     lost: int | None
     """The step at which it was deleted, if that is known."""
+    deleted_ms: int
+    """When key tracking has recorded its deletion, or 0."""
+
+    def was_lost_before(self, claim: KeyClaim) -> bool:
+        if self.deleted_ms and claim.time_ms >= self.deleted_ms - MAX_DELETION_LAG_MS:
+            return claim.step > self.seen
+        return self.lost is not None and claim.step > self.lost
 
 
 def record_claims(ledger: Ledger, queue: QueueHistory, block: KeyChanges) -> None:
@@ -63,7 +70,7 @@ def _find_unread_successor_ms(ledger: Ledger, queue: QueueHistory, serial: int) 
     is_unended = f"id = ? AND line IS NULL AND {IS_UNFINISHED}"
     for job in _list_missing_jobs(ledger, queue, f"serial = {serial}") if queue.claims else ():
         claim = queue.claims.get(job.name)
-        if claim and job.lost is not None and claim.step > job.lost:
+        if claim and job.was_lost_before(claim):
             return 0 if ledger.has(queue, is_unended, to_bytes(claim.job)) else claim.time_ms
     return 0
 
@@ -71,7 +78,7 @@ def _find_unread_successor_ms(ledger: Ledger, queue: QueueHistory, serial: int) 
 def may_have_unread_successor(ledger: Ledger, queue: QueueHistory, *, is_tracked: bool) -> bool:
     """Return whether a job that was never read may have used the ID of any missing job."""
     blind_steps = (hole.step for hole in queue.holes if hole.is_blind)
-    unknown_step = max((-1 if is_tracked else queue.unread_step, *blind_steps))
+    unknown_step = max((queue.untracked_step if is_tracked else queue.unread_step, *blind_steps))
     return any(
         max(queue.key_changes.get(job.name, -1), unknown_step)
         >= (job.seen if job.lost is None else job.lost)
@@ -81,9 +88,9 @@ def may_have_unread_successor(ledger: Ledger, queue: QueueHistory, *, is_tracked
 
 def _list_missing_jobs(ledger: Ledger, queue: QueueHistory, condition: str) -> list[_MissingJob]:
     jobs = []
-    rows = ledger.select(queue, "deduplication, seen, deleted, is_lost", condition)
-    for name, seen, deleted, is_lost in rows:
+    rows = ledger.select(queue, "deduplication, seen, deleted, deleted_ms, is_lost", condition)
+    for name, seen, deleted, deleted_ms, is_lost in rows:
         wipes = (hole.step for hole in queue.holes if hole.wipe and hole.step > seen)
         lost = 0 if is_lost else min(filter(None, (deleted, *wipes)), default=None)
-        jobs.append(_MissingJob(to_text(name), seen, lost))
+        jobs.append(_MissingJob(to_text(name), seen, lost, deleted and deleted_ms))
     return jobs

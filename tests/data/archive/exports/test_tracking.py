@@ -567,6 +567,50 @@ def test_debounced_job_never_runs_after_an_unread_successor(site, deletion, key,
 
 
 @slow
+@pytest.mark.parametrize("deletion", ["flush", "restart", "drain(true)", "obliterate()"])
+@pytest.mark.parametrize(
+    ("key", "outcome"),
+    [("id: 'digest', ttl: 36e5", "skipped"), ("id: 'digest'", "paused"), ("id: 'other'", "back")],
+)
+def test_notices_a_successor_that_ends_before_the_loss_is_read(site, deletion, key, outcome):
+    env, app, read_lock = site
+    app(add(1, "{ delay: 36e5, deduplication: { id: 'digest', replace: true } }") + add(12, LATER))
+    with env.journaled.running():
+        with read_lock:
+            if deletion == "restart":
+                env.restart(None)
+                outcome = "paused"
+            elif deletion == "flush":
+                env.server.call("FLUSHALL")
+            else:
+                app(f"await queue('mails').{deletion};")
+            options = f"{{ deduplication: {{ {key} }}, jobId: 'newer', removeOnComplete: true }}"
+            app(add(1, options) + build_finish_script("mails", 1))
+        env.journaled.next(JobsLostNotice)
+        output = restore(env)
+    assert list_numbers(env) == [*range(2 if outcome == "skipped" else 1, 14)]
+    assert ("may have run or been replaced" in output) == (outcome == "paused")
+
+
+@slow
+def test_pauses_for_a_debounced_job_of_an_acknowledged_loss(env, app):
+    app(add(1, DEBOUNCED) + add(1, LATER))
+    with env.journaled.running():
+        flush(env)
+        status = sturdis("archive", "status", env.journaled.url, env.address, "--json")
+        (loss,) = json.loads(status.stdout)["open_losses"]
+        assert not sturdis("archive", "accept", env.address).returncode
+        app(add(1, "{ jobId: 'newer', deduplication: { id: 'digest' }, removeOnComplete: true }"))
+        app(build_finish_script("mails", 1))
+        url = env.journaled.url
+        result = sturdis(
+            "restore", env.address, "--into", url, "--queue", "mails", "--to", loss["id"], "--yes"
+        )
+    assert "may have run or been replaced" in " ".join((result.stdout + result.stderr).split())
+    assert env.server.call("HEXISTS", "bull:mails:meta", "paused")
+
+
+@slow
 def test_skips_a_deduplicated_job_whose_successor_has_released_the_key(env, app):
     app(add(1, "{ deduplication: { id: 'once' } }") + add(1, LATER))
     with env.journaled.running():

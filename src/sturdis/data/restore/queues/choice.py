@@ -328,6 +328,7 @@ class ExportDeletionFinder:
                 replaced=loss.replaced,
                 may_be_replaced=loss.may_be_replaced,
                 in_doubt=loss.in_doubt,
+                is_followed=not is_accepted,
             )
         open_jobs = sum(count_unfinished(state.counts) for state in part.queues)
         return DeletionCandidate(

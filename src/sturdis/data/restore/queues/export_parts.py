@@ -36,6 +36,8 @@ class ExportPart(Struct, frozen=True):
     """See `RecordedLoss.replaced`."""
     may_be_replaced: Collection[Queue] = ()
     """See `RecordedLoss.may_be_replaced`."""
+    is_followed: bool = False
+    """Whether the ledger still follows these jobs, as it does until they are acknowledged."""
 
     @property
     def deletion(self) -> DeletionDetails:
@@ -50,6 +52,10 @@ class ExportPart(Struct, frozen=True):
         # 0.6.0 stored no count with a deletion.
         is_uncounted = self.deletion.kind == "flush" and not record.flushes
         return FlushBaseline(record.flushes or 0, is_uncounted, record.total_commands or 0)
+
+    def may_have_successors(self, name: Queue) -> bool:
+        """Return whether an unknown job can have used the deduplication ID of one of these."""
+        return name in self.may_be_replaced or not (self.is_followed or self.store)
 
     def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""

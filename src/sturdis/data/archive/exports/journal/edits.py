@@ -33,7 +33,7 @@ MAX_RESTORED_JOBS = 1_000
 """If a restore has written more jobs, they are left to the export that follows it."""
 
 EXPLAINED_READS = 3
-"""For how many reads an eviction or a `clean` explains missing keys, whose names can be late."""
+"""For how many reads a deletion explains missing keys, whose names can be late."""
 
 
 class EditedJobs:
@@ -89,6 +89,8 @@ class _QueueEdits:
     fresh: NamedKeys = field(default_factory=NamedKeys)
     """The keys that were named during this read, and whose events may come with the next."""
     deletions: _Deletions = field(default_factory=_Deletions)
+    reused: set[bytes] = field(default_factory=set)
+    """The pending deduplication keys that a job can have taken just after their deletion."""
     cleaned: int = 0
     cleaned_reads: int = 0
     """For how many more reads the `cleaned` jobs can be among the missing ones."""
@@ -101,11 +103,17 @@ class _QueueEdits:
     def has_work(self) -> bool:
         return bool(self.due or self.deletions or self.cleaned_reads)
 
+    @property
+    def pending_keys(self) -> set[bytes]:
+        """The deduplication keys whose changes are yet to be recorded."""
+        return self.due.deduplication | self.fresh.deduplication | self.deletions.deduplication
+
     def forget_deletions(self) -> None:
         """Keep the keys that a bulk deletion has taken from looking like single removals."""
-        self.deletions = _Deletions()
+        self.deletions = _Deletions({}, self.deletions.deduplication & self.reused)
         for named in (self.due, self.fresh):
-            named.jobs, named.deduplication = dict.fromkeys(named.jobs, Company.NONE), set()
+            named.jobs = dict.fromkeys(named.jobs, Company.NONE)
+            named.deduplication &= self.reused
 
 
 class EditReader:
@@ -124,7 +132,7 @@ class EditReader:
         self._relatives = relatives
         self._queues: dict[Queue, _QueueEdits] = defaultdict(_QueueEdits)
         self._evictions: dict[str, str | None] = {}
-        self._eviction_reads = 0
+        self._eviction_reads = self._flush_reads = 0
         self._with_deletions: set[Queue] = set()
         self.edited_jobs = EditedJobs()
         self.marked_queues: set[Queue] = set()
@@ -143,11 +151,18 @@ class EditReader:
         """Note changed keys. They are due if the events will be read after this call."""
         for queue, keys in named.items():
             edits = self._queues[queue]
+            # A flush names no key.
+            repeated = keys.deduplication if self._flush_reads > 0 else edits.pending_keys
+            edits.reused |= keys.reused | (keys.deduplication & repeated)
             (edits.due if are_due else edits.fresh).update(keys)
             if keys.has_markers:  # a restore adds jobs without an event
                 edits.deletions = _Deletions()
                 self.marked_queues.add(queue)
                 self._report_possible_return(queue)
+
+    def expect_flush(self) -> None:
+        """Note that a database was flushed. One of the next reads shows whose it was."""
+        self._flush_reads = EXPLAINED_READS
 
     def name_counters(self, queues: Collection[Queue]) -> None:
         """Have the next read poll these Bull queues."""
@@ -248,9 +263,11 @@ class EditReader:
             edits.due.update(edits.fresh)
             edits.due.logs &= edits.due.jobs.keys()
             edits.fresh = NamedKeys()
+            edits.reused &= edits.pending_keys
             edits.cleaned_reads = max(0, edits.cleaned_reads - 1)
             edits.cleaned = edits.cleaned if edits.cleaned_reads else 0
         self._eviction_reads -= 1
+        self._flush_reads -= 1
         # An export follows or precedes an urgent read, and may have another version of any job.
         for queue, edits in [*self._queues.items()] if is_urgent else ():
             edits.digests, edits.not_before = {}, {}
@@ -343,10 +360,11 @@ class EditReader:
         if evictions is None or evictions != self._evictions.get(str(conn.address)):
             self._evictions[str(conn.address)], self._eviction_reads = evictions, EXPLAINED_READS
         for queue, gone in deletions.items():
-            is_evicted = self._eviction_reads > 0
-            self._queues[queue].deletions = (
-                _Deletions(dict.fromkeys(gone.jobs, Company.NONE)) if is_evicted else gone
-            )
+            edits = self._queues[queue]
+            if self._eviction_reads > 0:
+                gone.jobs = dict.fromkeys(gone.jobs, Company.NONE)
+                gone.deduplication &= edits.reused
+            edits.deletions = gone
 
     def _record_deletions(self, queue: Queue, edits: _QueueEdits) -> None:
         gone, edits.deletions = edits.deletions, _Deletions()
@@ -358,11 +376,15 @@ class EditReader:
                 (block.removed if company else block.deleted).append(to_text(job))
         block.has_traffic = block.is_bull and Company.TRAFFIC in gone.jobs.values()
         block.by_clean = edits.cleaned if block.removed else 0
-        block.released = [*map(to_text, gone.deduplication - edits.due.deduplication)]
-        if block.released:  # the queue is not idle, although none of its jobs has changed
+        released = gone.deduplication - edits.due.deduplication
+        if released:  # the queue is not idle, although none of its jobs has changed
             self.edited_jobs.add(queue, b"")
         self._with_deletions.add(queue)
-        self._store(block)
+        # Within one block, the deletion of its job would explain the change of a key.
+        later = released & edits.reused if gone.jobs else set()
+        self._store(replace(block, released=[*map(to_text, released - later)]))
+        if later:
+            self._store(replace(self._new_block(queue), released=[*map(to_text, later)]))
 
 
 def _filter_existing(

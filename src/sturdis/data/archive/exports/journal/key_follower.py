@@ -97,7 +97,10 @@ class KeyFollower:
     def take_names(self, masters: Masters, *, wait: bool = False, are_due: bool = True) -> None:
         """Pass on the names that have arrived, and renew a subscription that was lost."""
         tracker, uploader = self.tracker, self._get_uploader()
-        self._edits.add_names(tracker.take_names(wait=wait), are_due=are_due)
+        names = tracker.take_names(wait=wait)
+        if tracker.was_flushed:
+            self._edits.expect_flush()
+        self._edits.add_names(names, are_due=are_due)
         if tracker.was_flushed:
             self._follower.schedule_gap_check()
             bull_queues = self._follower.queues - self._follower.cursors.keys()

@@ -60,6 +60,8 @@ class NamedKeys:
     logs: set[bytes] = field(default_factory=set)
     """The jobs whose logs have changed. They are in `jobs` too."""
     deduplication: set[bytes] = field(default_factory=set)
+    reused: set[bytes] = field(default_factory=set)
+    """The deduplication keys that have changed more often than one deletion explains."""
     needs_poll: bool = False
     has_counter: bool = False
     has_unscheduled: bool = False
@@ -70,7 +72,7 @@ class NamedKeys:
     def __bool__(self) -> bool:
         return bool(self.jobs or self.deduplication or self.needs_poll or self.has_counter)
 
-    def add(self, suffix: bytes, company: Company) -> None:
+    def add(self, suffix: bytes, company: Company, *, is_repeat: bool) -> None:
         """Note a changed key, unless events report all its changes."""
         self.needs_poll |= suffix in _POLLED_SUFFIXES
         self.has_counter |= suffix == b"id"
@@ -82,6 +84,8 @@ class NamedKeys:
             self.jobs.setdefault(kind.owner, Company.NONE)
         elif suffix.startswith(b"de:"):
             self.deduplication.add(kind.owner)
+            if is_repeat:
+                self.reused.add(kind.owner)
         elif kind.role in (KeyRole.JOB, KeyRole.UNKNOWN) or (
             kind.role is KeyRole.SCHEDULER and layout.extract_scheduler_id(suffix)
         ):
@@ -116,6 +120,8 @@ class KeyTracker:
         self._owners = layout.KeyOwnerIndex(())
         self._names: dict[bytes, Mapping[bytes, Company]] = {}
         """For each name, what changed at the same moment in each queue."""
+        self._repeats: set[bytes] = set()
+        """The names that have arrived more than once."""
         self._read_queues: set[Queue] = set()
 
     @property
@@ -200,13 +206,14 @@ class KeyTracker:
     def take_names(self, *, wait: bool = False) -> Mapping[Queue, NamedKeys]:
         """Return the keys that were named since the last call. See `KeySubscription.receive`."""
         self._receive(wait=wait)
-        names, self._names = self._names, {}
+        names, repeats, self._names, self._repeats = self._names, self._repeats, {}, set()
         named: dict[Queue, NamedKeys] = defaultdict(NamedKeys)
         for key, companies in names.items():
             if owner := self._owners.locate(key):
                 base, suffix = owner[0].base_bytes, owner[1]
+                company = companies.get(base, Company.NONE)
                 for queue in self._queues[base]:
-                    named[queue].add(suffix, companies.get(base, Company.NONE))
+                    named[queue].add(suffix, company, is_repeat=key in repeats)
         return named
 
     def _receive(self, *, wait: bool) -> None:
@@ -226,12 +233,13 @@ class KeyTracker:
                 continue
             companies = _find_companies(keys)
             # A repeatable job that is added must not hide the removal of another one.
-            repeats = {
+            schedulers = {
                 key: {**self._names.get(key, {}), **companies}
                 for key in keys
                 if key.endswith(b":repeat")
             }
-            self._names |= dict.fromkeys(keys, companies) | repeats
+            self._repeats.update(filter(self._names.__contains__, keys))
+            self._names |= dict.fromkeys(keys, companies) | schedulers
             if len(self._names) > MAX_NAMES:
                 self._names = {}
                 raise RefusedError("too many keys have changed at once")
