@@ -35,6 +35,7 @@ RESTORE_EVENT = "sturdis-restore"
 RestoreStage = Literal["begun", "ended"]
 
 _BATCH_FIELD = re.compile(rb"batch (\d+)@(.+)")
+_DELETION_PATTERN = re.compile(rb"deletion (\d+) (\w+)@")
 
 
 class RestoredBatch(NamedTuple):
@@ -102,16 +103,22 @@ def filter_markers(fields: Mapping[bytes, bytes], file: str) -> Iterator[tuple[b
     return (pair for pair in fields.items() if pair[0].endswith(suffix) or b"@" not in pair[0])
 
 
-def record_deletions(masters: Masters, files: Mapping[Queue, Iterable[str]], time_ms: int) -> None:
-    """Record that a restore has found the jobs of these files deleted. Errors are ignored."""
-    names = {queue: [f"deletion {time_ms}@{file}" for file in ids] for queue, ids in files.items()}
+def record_deletions(
+    masters: Masters, files: Mapping[Queue, Iterable[tuple[str, str]]], time_ms: int
+) -> None:
+    """Record the (file, kind) of each deletion that a restore has found. Errors are ignored."""
+    names = {
+        queue: [f"deletion {time_ms} {kind}@{file}" for file, kind in deletions]
+        for queue, deletions in files.items()
+    }
     _write_fields(masters, names, "found")
 
 
-def parse_deletions(fields: Mapping[bytes, bytes], file: str) -> list[int]:
-    """Return the times at which `record_deletions` was called for a file."""
+def parse_deletions(fields: Mapping[bytes, bytes], file: str) -> list[tuple[int, str]]:
+    """Return the time and the kind of each deletion that was recorded for a file."""
     names = (name for name, value in filter_markers(fields, file) if value == b"found")
-    return [as_int(name.removeprefix(b"deletion ").partition(b"@")[0]) for name in names]
+    matches = filter(None, map(_DELETION_PATTERN.match, names))
+    return [(int(match[1]), to_text(match[2])) for match in matches]
 
 
 def has_obliterate(fields: Mapping[bytes, bytes], file: str) -> bool:

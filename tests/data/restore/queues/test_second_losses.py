@@ -434,15 +434,37 @@ def test_restore_reports_a_scheduler_whose_next_job_is_in_no_state(backup_env):
     assert backup_env.status()["stuck"] == []
 
 
-def test_lists_an_empty_run_if_only_another_stub_shows_an_eviction_before_a_restart(tmp_path):
-    with ExitStack() as stack:
-        env = JournalEnv(tmp_path, stack)
-        env.app(build_add_script("mails", 3))
-        with env.backed_up():
-            pass
-        evict_keys(env.server, "bull:mails:1", "bull:mails:2")
-        env.app(build_finish_script("mails", 2))
-        env.server.call_all([("ZREM", "bull:mails:completed", 1), ("DEL", "bull:mails:1")])
-        env.restart(env.save())
-        missing = sturdis("archive", "missing", env.url, env.address, "--json")
-    assert {job for group in json.loads(missing.stdout) for job in group["ids"]} == {"1", "2"}
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+@pytest.mark.parametrize("sign", ["stub", "waiting ID", "orphan"])
+def test_lists_an_empty_run_if_only_another_job_shows_an_eviction(backup_env, sign):
+    env = backup_env
+    env.app(build_add_script("mails", 2) + build_add_script("mails", 1, "{ delay: 36e5 }"))
+    with env.backed_up():
+        pass
+    other_key = "bull:mails:delayed" if sign == "orphan" else "bull:mails:2"
+    evict_keys(env.server, "bull:mails:1", other_key)
+    env.app(build_finish_script("mails", 2 if sign == "stub" else 1))
+    env.server.call_all([("ZREM", "bull:mails:completed", 1), ("DEL", "bull:mails:1")])
+    env.restart(env.save())
+    assert list_missing_ids(env) == {"1", "3" if sign == "orphan" else "2"}
+    env.restore_losses()
+    assert list_missing_ids(env) == {"1"}
+
+
+def list_missing_ids(env):
+    missing = sturdis("archive", "missing", env.url, env.address, "--json")
+    return {job for group in json.loads(missing.stdout) for job in group["ids"]}
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_records_an_eviction_with_the_events_that_follow_it(backup_env):
+    env = backup_env
+    env.app(build_add_script("mails", 1))
+    evict = ("CONFIG", "SET", "maxmemory-policy", "volatile-lru", "maxmemory", 1)
+    stop_evicting = ("CONFIG", "SET", "maxmemory-policy", "noeviction", "maxmemory", 0)
+    with env.backed_up():
+        env.server.call_all([("SET", "cache", "x", "EX", 9999), evict, ("PING",), stop_evicting])
+        env.app(build_finish_script("mails", 1))
+        env.journaled.await_change("1", "completed")
+        env.restart()
+    assert any(block.evicted_after is not None for block in env.journaled.blocks())

@@ -21,6 +21,7 @@ SECOND_LOSSES = {
     1012: "work settle settle hold settle drain settle work",
     1013: "flush add settle restore settle settle rollback work",
     1014: "work flush add settle restore work add settle settle rollback work",
+    1015: "settle evict starve work save work rollback work",
 }
 """Sequences by seed, in which a second loss erases a restore or gives IDs back to lost jobs."""
 

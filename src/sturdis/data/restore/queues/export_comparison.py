@@ -213,7 +213,7 @@ class PartComparison:
         outcome = self._outcomes[name]
         outcome.major = line.major
         if self._part.store and self._deletion.kind in DATA_LOSS_KINDS:
-            outcome.unrecorded_files.add(line.file)
+            outcome.unrecorded_files.add((line.file, self._deletion.kind))
         outcome.publishes_event = line.major != LEGACY_BULL_VERSION
         if line.is_obliterate_pause and not self._is_closed(name):
             line = pauses.take_over_pause(outcome, line)
@@ -239,7 +239,7 @@ class PartComparison:
         if self._newer.has(saved):
             return None
 
-        may_be_replaced = name in self._part.may_be_replaced and rules.is_deduplicated(saved)
+        may_be_replaced = rules.is_deduplicated(saved) and self._part.may_have_successors(name)
         if may_be_replaced and rules.is_debounced(saved):
             saved = replace(saved, may_be_cancelled=True)
         facts = self._describe_job(name, saved, on_server, is_settled=is_settled)

@@ -143,8 +143,8 @@ class QueueRestoreOutcome(Struct):
     """When the unfinished jobs to restore were lost. In export mode, the export before that."""
     has_withheld_jobs: bool = False
     """Whether a job stays lost, because it was restored before and may have run."""
-    unrecorded_files: set[str] = field(default_factory=set)
-    """IDs of the files of proven deletions that the backup has not recorded yet."""
+    unrecorded_files: set[tuple[str, str]] = field(default_factory=set)
+    """The file ID and the kind of each proven deletion that the backup has not recorded yet."""
     publishes_event: bool = False
     """Whether the restore publishes an event, by which the ledger places it among the others."""
     has_obliterate_pause: bool = False

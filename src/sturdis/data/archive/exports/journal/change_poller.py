@@ -14,7 +14,11 @@ from sturdis.access.bullmq.search import MAX_SCAN_COUNT
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline, info
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports.live import extract_replication_ids, may_evict_jobs
+from sturdis.data.archive.exports.live import (
+    extract_replication_ids,
+    may_evict_jobs,
+    read_master_info,
+)
 from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq.changes import JobChange
@@ -106,6 +110,7 @@ class ChangePoller:
         self._restore_mark_counts: dict[Queue, int] = {}
         self._writes: list[str] = []
         self._evictions: int | None = None
+        self._has_info = False
         self.has_shrunk = self.has_writes = self.has_evicted = False
         """Results of the last poll: unexplained key loss, writes, and possible job evictions."""
         self._replication_ids: dict[str, tuple[str, ...]] = {}
@@ -156,11 +161,28 @@ class ChangePoller:
 
     def _update_counters(self, infos: Sequence[Mapping[str, str]]) -> None:
         writes = [fields.get("rdb_changes_since_last_save", "") for fields in infos]
+        self.has_writes, self._writes = writes != self._writes, writes
+        self._has_info = bool(infos)
+        self._compare_evictions(infos)
+
+    @property
+    def needs_eviction_count(self) -> bool:
+        """Whether the server reports evictions, and none was found since the last poll."""
+        return self._has_info and not self.has_evicted
+
+    def count_evictions(self, masters: Masters) -> None:
+        """Update `has_evicted` between two polls."""
+        stats = read_master_info(masters, "stats")
+        if all(stats):
+            polled = map(budget.get_info, masters.conns.values())
+            self._compare_evictions(
+                [{**old, **new} for old, new in zip(polled, stats, strict=True)]
+            )
+
+    def _compare_evictions(self, infos: Sequence[Mapping[str, str]]) -> None:
         evictions = sum(get_int_field(fields, "evicted_keys") for fields in infos)
-        self.has_writes = writes != self._writes
         has_grown = self._evictions is not None and evictions > self._evictions
         self.has_evicted = has_grown and any(map(may_evict_jobs, infos))
-        self._writes = writes
         self._evictions = evictions
 
     def _estimate_min_keys(self, before: Mapping[tuple[str, int], int]) -> int:

@@ -535,6 +535,10 @@ class JournalRecorder:
             self._add_bull_details(masters, readings, is_blind=is_blind)
             self._rereader.read(masters, readings)
             self.keys.apply_events(readings)
+            # A job can have run without its data, and a restart resets the count that shows it.
+            if self._busy and self._census.needs_eviction_count:
+                self._census.count_evictions(masters)
+                self._record_evictions()
         except (SturdisError, RefusedError):
             self.export_wanted.set()
             raise

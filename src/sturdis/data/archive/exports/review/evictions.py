@@ -5,8 +5,7 @@ remains. If the ID counter is evicted, new jobs overwrite old ones. Each read ca
 `RefusedError`.
 """
 
-import sys
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from sturdis.access.bullmq import export_format, reader, rules
 from sturdis.access.bullmq.restore import stuck
@@ -29,9 +28,41 @@ from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import Reply, as_byte_strings, as_int
 
 _HAS_CONTENT = "line IS NOT NULL AND NOT is_removed"
+_IS_ORPHAN = f"{IS_EXPECTED} AND presence = 'unplaced'"
 
 _MAX_JOBS_AHEAD = 1_000
 """How many jobs, such as released parents, can get ahead of the ID that a drain has left."""
+
+
+def has_uncounted_evictions(period: Period, server: PairedServer) -> bool:
+    """Return whether the queues show an eviction whose count a restart has reset."""
+    ledger = period.ledger
+    if period.restart and period.was_eviction_restored:
+        return True
+    for queue in ledger.changed_queues if period.restart else ():
+        if _has_drained_ids(ledger, queue):
+            continue
+        # Bull's `empty` leaves hashes behind too.
+        if not queue.is_bull and ledger.has(queue, f"{_IS_ORPHAN} AND NOT is_lost"):
+            return True
+        with server.select(queue.name) as (conn, live_queue):
+            if (
+                _find_stubs(period, queue, conn, live_queue)[0]
+                or any(_iter_dangling_jobs(ledger, queue, conn, live_queue))
+                or any(
+                    not is_lost for _, is_lost in _iter_childless(ledger, queue, conn, live_queue)
+                )
+            ):
+                return True
+    return False
+
+
+def _has_drained_ids(ledger: Ledger, queue: QueueHistory) -> bool:
+    """Return whether a drain has dropped a scheduler's job, and left a deleted job's ID instead.
+
+    A drain skips a scheduler's job, but then trims the list by count.
+    """
+    return ledger.has(queue, "scheduler NOT NULL AND presence = 'unplaced'")
 
 
 def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> None:
@@ -39,15 +70,9 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
     ledger = period.ledger
     traceless = {}
     unexplained = evictions
-    has_uncounted_evictions = False
     for queue in ledger.changed_queues:
-        # A drain skips a scheduler's job, but then trims the list by count. That drops the job
-        # from the list, and leaves the ID of a deleted job in its place.
-        has_drained_ids = ledger.has(queue, "scheduler NOT NULL AND presence = 'unplaced'")
-        has_orphans = ledger.has(queue, "is_lost AND presence != ''")
-        # A restart resets the count of evictions.
-        may_have_stubs = evictions or has_drained_ids or period.restart
-        if not (may_have_stubs or has_orphans):
+        may_have_stubs = evictions or _has_drained_ids(ledger, queue)
+        if not (may_have_stubs or ledger.has(queue, "is_lost AND presence != ''")):
             continue
         with server.select(queue.name) as (conn, live_queue):
             _exclude_completed_orphans(ledger, queue, conn, live_queue)
@@ -57,8 +82,7 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
                     ledger.update(queue, "state = 'waiting', presence = ''", "serial = ?", serial)
                 if stubs:  # the same eviction can have taken a scheduler
                     queue.unscheduled.clear()
-                    has_uncounted_evictions |= not (evictions or has_drained_ids)
-                if has_drained_ids and not (evictions or stubs):
+                elif not evictions:
                     _doubt_drained_job(ledger, queue, traceless[queue.name], conn, live_queue)
             if evictions:
                 _mark_evicted_failures(ledger, queue, conn, live_queue)
@@ -66,9 +90,6 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
                 _mark_dangling_ids(ledger, queue, conn, live_queue)
             unexplained -= _count_missing_keys(ledger, queue)
             unexplained -= _mark_childless_parents(period, queue, conn, live_queue)
-    if has_uncounted_evictions:  # only the stubs show them
-        period.may_have_evicted_jobs = True
-        evictions = unexplained = sys.maxsize
     if not evictions:
         return
 
@@ -154,7 +175,8 @@ def _find_stubs(
     ledger, feed = period.ledger, period.feeds[queue.name]
     has_run = f"state IN {STARTED_STATES} AND changed > restored AND place IS NULL"
     # After a rollback, the ID of a job that has really run can be started once more.
-    has_run += " AND serial NOT IN (SELECT serial FROM before_holes WHERE state = 'completed')"
+    query = "SELECT serial, event FROM before_holes WHERE queue = ? AND state = 'completed'"
+    first_ends = dict(ledger.database.execute(query, (queue.number,)))
     is_gone = f"(presence = '' OR serial IN ({', '.join(map(str, feed.unchecked))}))"
     # A restore may have renamed a job that does not hold its ID.
     live_id = (
@@ -169,8 +191,11 @@ def _find_stubs(
             isinstance(stored, tuple) and stored[0] not in (None, timestamp)
         )
         values = (None, None) if is_other else stored
-        is_later = event_sort_key(event) > event_sort_key(feed.evicted_after or "")
-        if not _is_stub(values):
+        first_end = first_ends.get(serial, event)
+        is_later = event_sort_key(first_end) > event_sort_key(feed.evicted_after or "")
+        if serial in first_ends:
+            traceless += [serial] if is_later and period.may_have_evicted_jobs else []
+        elif not _is_stub(values):
             # The hash was removed or overwritten, so it is unknown whether the job had its data.
             traceless += [serial] if values == (None, None) and is_later else []
         elif serial in queue.reuse.listed_twice and _count_runs(conn, live_queue, job) <= 1:
@@ -180,19 +205,27 @@ def _find_stubs(
     return stubs, traceless
 
 
-def _mark_dangling_ids(
+def _iter_dangling_jobs(
     ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
-) -> None:
-    """Find the deleted jobs whose ID is still waiting. They have not run, and were not removed."""
+) -> Iterator[int]:
+    """Yield the serial number of each deleted job whose ID is still waiting."""
     is_missing = f"{IS_EXPECTED} AND presence = '' AND holds_id AND state != 'active'"
     serials = dict(ledger.select(queue, "id, serial", is_missing))
     for ids in reader.scan_state_ids(conn, live_queue, STARTED_STATES) if serials else ():
         listed = [job for job in ids if job in serials]
         hashes = _read_hashes(conn, live_queue, listed, "timestamp")
-        for job in (job for job, values in zip(listed, hashes, strict=True) if values == (None,)):
-            queue.evicted.add(serials[job])
-            if not queue.wipes:  # otherwise, the ID may be another job's
-                ledger.update(queue, "seen = ?", "serial = ?", ledger.advance(), serials[job])
+        pairs = zip(listed, hashes, strict=True)
+        yield from (serials[job] for job, values in pairs if values == (None,))
+
+
+def _mark_dangling_ids(
+    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> None:
+    """Record that the jobs whose ID is still waiting have not run, and were not removed."""
+    for serial in _iter_dangling_jobs(ledger, queue, conn, live_queue):
+        queue.evicted.add(serial)
+        if not queue.wipes:  # otherwise, the ID may be another job's
+            ledger.update(queue, "seen = ?", "serial = ?", ledger.advance(), serial)
 
 
 def _mark_evicted_failures(
@@ -233,19 +266,17 @@ def _count_missing_keys(ledger: Ledger, queue: QueueHistory) -> int:
     """Count the missing hashes, and the lists and sets whose jobs have lost their place."""
     # Which key holds a waiting job depends on the version, a pause and the job's priority.
     key = "CASE WHEN state IN ('paused', 'prioritized') THEN 'waiting' ELSE state END"
-    is_orphan = f"{IS_EXPECTED} AND presence = 'unplaced'"
-    (lists,) = ledger.select(queue, f"count(DISTINCT {key})", is_orphan).fetchone()
+    (lists,) = ledger.select(queue, f"count(DISTINCT {key})", _IS_ORPHAN).fetchone()
     # It was not removed on purpose, and cannot have run or been wiped in a hole.
     is_missing = f"{IS_EXPECTED} AND presence = '' AND cause IS NULL AND seen > ?"
     last_step = max((hole.step for hole in queue.holes), default=-1)
     return int(lists) + ledger.count(queue, is_missing, last_step)
 
 
-def _mark_childless_parents(
-    period: Period, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
-) -> int:
-    """Mark the waiting parents that have no set of children as orphans, and count the new ones."""
-    ledger = period.ledger
+def _iter_childless(
+    ledger: Ledger, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> Iterator[tuple[int, bool]]:
+    """Yield `serial` and `is_lost` for each waiting parent that has no set of children."""
     condition = (
         f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_HAS_CONTENT}"
     )
@@ -260,13 +291,21 @@ def _mark_childless_parents(
         ]
         for _serial, job, _is_lost in rows
     )
-    count = 0
-    for (serial, _job, is_lost), replies in zip(rows, execute_batches(conn, reads), strict=True):
+    for (serial, _job, is_lost), replies in zip(rows, [*execute_batches(conn, reads)], strict=True):
         if replies[0] == 0 and replies[1] is not None:
-            ledger.update(queue, "presence = 'unplaced'", "serial = ?", serial)
-            count += not is_lost
-            if period.feeds[queue.name].has_open_eviction:  # an export can predate its damage
-                queue.evicted.add(serial)
+            yield serial, is_lost
+
+
+def _mark_childless_parents(
+    period: Period, queue: QueueHistory, conn: RedisConnection, live_queue: Queue
+) -> int:
+    """Mark the waiting parents that have no set of children as orphans, and count the new ones."""
+    count = 0
+    for serial, is_lost in _iter_childless(period.ledger, queue, conn, live_queue):
+        period.ledger.update(queue, "presence = 'unplaced'", "serial = ?", serial)
+        count += not is_lost
+        if period.feeds[queue.name].has_open_eviction:  # an export can predate its damage
+            queue.evicted.add(serial)
     return count
 
 

@@ -117,6 +117,8 @@ def _apply_evidence(period: Period, census: Census, server: PairedServer) -> dic
     """Enter what events do not show. Return the overwritten jobs that the census still has."""
     ledger = period.ledger
     evicted_keys = period.compare_evictions(census.counters)
+    if not evicted_keys and evictions.has_uncounted_evictions(period, server):
+        evicted_keys = period.compare_evictions(census.counters, is_uncounted=True)
     overwritten = {}
     for queue in ledger.changed_queues:
         now = census.queues.get(queue.name)

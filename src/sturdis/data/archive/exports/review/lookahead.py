@@ -29,7 +29,8 @@ _PendingChanges = dict[str, list[JobChange]]
 def read_segments(store: Store, period: Period, names: Sequence[str]) -> Iterator[JournalSegment]:
     """Read segments, and compact them unless the data of completed jobs is still needed."""
     stored = journal.read(store, names)
-    return stored if period.may_have_evicted_jobs else compact_segments(stored)
+    # After a restart, only the segments or the queues show an eviction.
+    return stored if period.may_have_evicted_jobs or period.restart else compact_segments(stored)
 
 
 def compact_segments(segments: Iterable[JournalSegment]) -> Iterator[JournalSegment]:

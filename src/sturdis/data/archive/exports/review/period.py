@@ -117,6 +117,8 @@ class Period:
         self.restart: ServerRestart | None = None
         self.may_have_evicted_jobs = False
         """Whether a job that has completed may have run without its data."""
+        self.was_eviction_restored = False
+        """Whether a restore has found an eviction, and so has removed the signs of it."""
         self.segments: set[str] = set()
         self.unobserved_since_ms = math.inf
         """When the journal first paused, or was continued by another backup process."""
@@ -224,11 +226,15 @@ class Period:
         )
         return removals is None or removals >= REMOVALS_PER_CANCELLATION
 
-    def compare_evictions(self, now: ServerCounters) -> int:
-        """Record whether the server has evicted keys since the export, and return how many."""
+    def compare_evictions(self, now: ServerCounters, *, is_uncounted: bool = False) -> int:
+        """Record whether the server has evicted keys since the export, and return how many.
+
+        `is_uncounted` tells that the queues show an eviction from before a restart.
+        """
         evictions = now.evictions_since(self.base.counters) or 0
-        if self.restart and any(feed.evicted_after is not None for feed in self.feeds.values()):
-            evictions = sys.maxsize  # the restart has reset the count
+        is_journaled = any(feed.evicted_after is not None for feed in self.feeds.values())
+        if self.restart and (is_journaled or is_uncounted):  # the restart has reset the count
+            evictions, self.may_have_evicted_jobs = sys.maxsize, True
         for queue in self.ledger.queues.values():
             queue.has_evictions = evictions > 0
         return evictions
@@ -425,6 +431,8 @@ class Period:
         if unread := {change.id for change in block.changes if change.added and not change.fields}:
             queue.unread_jobs.append(unread)
             queue.unread_step, queue.unread_ms = self.ledger.advance(), block.time_ms
+            if block.gap and self.restart:  # they can precede the new subscription
+                queue.untracked_step = queue.unread_step
         if any(self._was_read_late(block, change) for change in block.changes):
             feed.late_ms = block.time_ms
         if block.is_bull:

@@ -249,8 +249,9 @@ class _SnapshotFinder:
             if was_rolled_back:
                 self._mark_wipe(queue, "rollback")
             restart = self._restarts[queue.name]
-            # After two deletions, the IDs do not tell which jobs a snapshot has.
-            cutoff = cutoffs[queue.name] if len(queue.wipes) == 1 else SnapshotCutoff()
+            # After two deletions or an eviction, the IDs do not tell which jobs a snapshot has.
+            is_exact = len(queue.wipes) == 1 and not queue.has_evictions
+            cutoff = cutoffs[queue.name] if is_exact else SnapshotCutoff()
             for hole in (hole for hole in queue.wipes if hole.step >= restart.step):
                 hole.cutoff, hole.hides_survivors = cutoff, not queue.is_paused
             if not (restart.wipe or from_aof) and self._ledger.has_missing_jobs(queue):

@@ -74,7 +74,8 @@ class RestoreFinder:
         records = self._read(queue)
         restores = [*self._iter_batches(queue, records), *self._iter_repairs(records)]
         deletions = history.parse_deletions(records.markers, self._period.ledger.file)
-        restores += (Restore(time_ms=time_ms, has_found_deletion=True) for time_ms in deletions)
+        restores += (Restore(time_ms=time_ms, has_found_deletion=True) for time_ms, _ in deletions)
+        self._period.was_eviction_restored |= any(kind == "eviction" for _, kind in deletions)
         for receipt in self._receipts:
             for part in receipt.queues:
                 is_ours = part.queue == self._server.get_live_name(queue.name)
