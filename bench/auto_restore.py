@@ -67,9 +67,10 @@ end
 """
 
 COUNT_RESTORED = """
-return redis.call("LLEN", "bull:emails:wait") - redis.call("XLEN", "bull:emails:events") / 2
+local new_jobs = math.floor(redis.call("XLEN", "bull:emails:events") / 2)
+return redis.call("LLEN", "bull:emails:wait") - new_jobs
 """
-"""Counts the restored waiting jobs. They have no events, and each new job has two."""
+"""Counts the restored waiting jobs. A restore has one event, and each new job has two."""
 
 
 @dataclass

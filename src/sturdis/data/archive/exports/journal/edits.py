@@ -13,6 +13,7 @@ from threading import Lock
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import reader
+from sturdis.access.bullmq.restore.destination import BATCH_SIZE
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline, info
@@ -31,6 +32,9 @@ REREAD_BYTES_PER_SECOND = 256 << 10
 
 MAX_RESTORED_JOBS = 1_000
 """If a restore has written more jobs, they are left to the export that follows it."""
+
+RESTORE_PAUSE_SECONDS = 3.0
+"""How long after its last write a restore is taken to have ended."""
 
 EXPLAINED_READS = 3
 """For how many reads a deletion explains missing keys, whose names can be late."""
@@ -94,6 +98,9 @@ class _QueueEdits:
     cleaned: int = 0
     cleaned_reads: int = 0
     """For how many more reads the `cleaned` jobs can be among the missing ones."""
+    restored_jobs: int = 0
+    restore_ends_at: float = 0
+    """How many jobs have changed during a restore, and the monotonic time at which it is over."""
     digests: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     """The fields of each job's last edit, and its logs and position."""
     not_before: dict[bytes, float] = field(default_factory=dict)
@@ -107,6 +114,16 @@ class _QueueEdits:
     def pending_keys(self) -> set[bytes]:
         """The deduplication keys whose changes are yet to be recorded."""
         return self.due.deduplication | self.fresh.deduplication | self.deletions.deduplication
+
+    def count_restored_jobs(self, now: float) -> int:
+        """Return how many jobs the restore that has written the due jobs has written in all."""
+        is_running = now < self.restore_ends_at
+        # Finished jobs get no marker.
+        if not (self.due.has_markers or (is_running and len(self.due.jobs) >= BATCH_SIZE)):
+            return 0
+        self.restored_jobs = len(self.due.jobs) + (self.restored_jobs if is_running else 0)
+        self.restore_ends_at = now + RESTORE_PAUSE_SECONDS
+        return self.restored_jobs
 
     def forget_deletions(self) -> None:
         """Keep the keys that a bulk deletion has taken from looking like single removals."""
@@ -247,7 +264,7 @@ class EditReader:
         selected = {
             queue: named
             for queue, edits in self._queues.items()
-            if (named := self._select_due(edits, is_urgent=is_urgent))
+            if (named := self._select_due(queue, edits, is_urgent=is_urgent))
         }
         for conn, db, group in masters.group_by_location(selected):
             with keyspace.using_database(conn, db):
@@ -274,9 +291,11 @@ class EditReader:
             if not edits.has_work:
                 del self._queues[queue]
 
-    def _select_due(self, edits: _QueueEdits, *, is_urgent: bool) -> NamedKeys:
+    def _select_due(self, queue: Queue, edits: _QueueEdits, *, is_urgent: bool) -> NamedKeys:
         due, now = edits.due, time.monotonic()
-        if due.has_markers and len(due.jobs) > MAX_RESTORED_JOBS:
+        if edits.count_restored_jobs(now) > MAX_RESTORED_JOBS:
+            for job in due.jobs:
+                self.edited_jobs.add(queue, job)
             due.jobs, due.deduplication = {}, set()
             self._on_unread()
         # A job that was named again is read with the other jobs of that change.
