@@ -77,3 +77,12 @@ def format_warning(info: Mapping[str, str], reason: str) -> str:
         f"CLIENT NO-TOUCH would prevent that, but {reason}.\n"
         "To be safe, press Ctrl-C and raise maxmemory first."
     )
+
+
+def may_evict_jobs(fields: Mapping[str, str]) -> bool:
+    """Check a server's INFO to see whether evicted keys could include jobs.
+
+    BullMQ sets no expiry on job keys. A policy of `noeviction` means that it was changed after the
+    eviction.
+    """
+    return not fields.get("maxmemory_policy", "").startswith("volatile")

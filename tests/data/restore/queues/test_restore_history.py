@@ -19,6 +19,7 @@ from sturdis.data.archive.stream.parsing import (
     parse_commands,
     parse_units,
 )
+from sturdis.data.restore.queues.gap_verdicts import GapVerdict
 from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.model.bullmq.queues import Queue
@@ -211,7 +212,7 @@ def test_next_job_is_lost_in_a_gap_unless_its_scheduler_has_advanced(has_advance
     )
     history = QueueReplayState()
     history.load_export(enumerate([job, before]))
-    history.resume(lambda: [(2, after)], 5, (), went_back=True)
+    history.resume(lambda: [(2, after)], 5, {job.id.encode(): GapVerdict("lost")}, went_back=True)
     assert history.has_losses is not has_advanced
 
 

@@ -1,5 +1,6 @@
 """A restore pauses a queue whose jobs could run while the backup process was stopped."""
 
+import json
 import signal
 import subprocess
 import time
@@ -24,6 +25,7 @@ from tests.support.backup_sites import (
     outlast_restart,
 )
 from tests.support.bad_links import CuttableProxy, FaultyProxy
+from tests.support.evictions import evict_keys
 from tests.support.journals import JournalBackup
 from tests.support.running import STURDIS, sturdis
 from tests.support.servers import LOOPBACK, TcpProxy, wait_until
@@ -286,3 +288,74 @@ def test_restores_the_delayed_bull_jobs_that_are_emptied_in_a_gap(backup_env):
     backup_env.restore_losses()
     backup_env.restart(backup_env.save())
     assert backup_env.unfinished("mails") == 3
+
+
+def resume_backup(backup_env):
+    backup_env.server.call("DEBUG", "CHANGE-REPL-ID")
+    with backup_env.backed_up():
+        pass
+
+
+@pytest.mark.parametrize(
+    ("backup_env", "is_restored"),
+    [(ExportsEnv, False), (StreamEnv, False), (StreamEnv, True)],
+    indirect=["backup_env"],
+)
+def test_runs_after_a_rollback_belong_to_the_jobs_in_the_snapshot(backup_env, is_restored):
+    backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
+    backup_env.app(build_add_script("mails", 3))
+    with backup_env.backed_up():
+        snapshot = backup_env.save()
+        backup_env.server.call("FLUSHALL")
+    with backup_env.backed_up():
+        backup_env.app(build_add_script("mails", 3))
+    if is_restored:
+        with backup_env.backed_up():
+            backup_env.restore_losses()
+    backup_env.restart(snapshot)
+    backup_env.app(build_finish_script("mails", 3))
+    resume_backup(backup_env)
+
+    backup_env.restore("--all-queues")
+    backup_env.restart(backup_env.save())
+    assert backup_env.unfinished("mails") == 3
+
+
+@pytest.mark.parametrize("other_keys", [(), ("bull:mails:events",)])
+def test_reports_the_jobs_whose_set_was_evicted_in_a_gap(backup_env, other_keys):
+    backup_env.app(build_add_script("mails", 3, "{ delay: 36e5 }"))
+    with backup_env.backed_up():
+        pass
+    evict_keys(backup_env.server, "bull:mails:delayed", *other_keys)
+    resume_backup(backup_env)
+    assert backup_env.losses() == [({"mails": 3}, False)]
+    backup_env.restore_losses()
+    backup_env.restart(backup_env.save())
+    assert backup_env.unfinished("mails") == 3
+
+
+@pytest.mark.tier("older-bullmq")
+def test_jobs_that_are_restored_and_emptied_in_a_gap_stay_lost(backup_env):
+    backup_env.app(build_add_script("mails", 3, "{ delay: 36e5 }"), "bull")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    backup_env.app("await queue('mails').empty();", "bull")
+    resume_backup(backup_env)
+    assert backup_env.losses() == [({"mails": 3}, False)]
+    backup_env.restore_losses()
+    backup_env.restart(backup_env.save())
+    assert backup_env.unfinished("mails") == 3
+
+
+def test_lists_a_job_that_may_have_run_without_its_data_in_a_gap(backup_env):
+    backup_env.app(build_add_script("mails", 2))
+    with backup_env.backed_up():
+        pass
+    evict_keys(backup_env.server, "bull:mails:1")
+    backup_env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    backup_env.app(build_finish_script("mails", 1))
+    backup_env.server.call_all([("ZREM", "bull:mails:completed", 1), ("DEL", "bull:mails:1")])
+    resume_backup(backup_env)
+    missing = sturdis("archive", "missing", backup_env.url, backup_env.address, "--json")
+    assert [group["ids"] for group in json.loads(missing.stdout)] == [["1"]]

@@ -20,6 +20,7 @@ BULL = pytest.mark.tier("older-bullmq")
         ("exports", "bullmq", 1011),
         pytest.param("exports", "bull", 1006, marks=BULL),
         ("stream", "bullmq", 1002),
+        ("stream", "bullmq", 1008),
     ],
 )
 def test_no_job_runs_twice_without_a_warning_or_is_missing_unlisted(mode, library, seed, tmp_path):

@@ -88,7 +88,8 @@ class Trial:
 
     def save(self):
         began = clock.now_ms()
-        self.deployment.server.call("SAVE")
+        # The server refuses while it saves a snapshot for the backup process.
+        wait_until(lambda: self.deployment.server.call("SAVE") == b"OK", "a snapshot")
         self._snapshot_times = (began, clock.now_ms())
         self.deployment.snapshot.replace(self.deployment.directory / "older.rdb")
 

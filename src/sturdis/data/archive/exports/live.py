@@ -12,6 +12,7 @@ from sturdis.access.bullmq.reader import to_fields
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline, info
+from sturdis.access.redis.eviction import may_evict_jobs
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports.records import (
     ExportQueueState,
@@ -300,15 +301,6 @@ def extract_replication_ids(master_infos: Sequence[Mapping[str, str]]) -> tuple[
 def may_any_master_evict_jobs(masters: Masters) -> bool:
     """Read each master's policy, and apply `may_evict_jobs`."""
     return any(map(may_evict_jobs, read_master_info(masters, "memory")))
-
-
-def may_evict_jobs(fields: Mapping[str, str]) -> bool:
-    """Check a server's INFO to see whether evicted keys could include jobs.
-
-    BullMQ sets no expiry on job keys. A policy of `noeviction` means that it was changed after the
-    eviction.
-    """
-    return not fields.get("maxmemory_policy", "").startswith("volatile")
 
 
 def read_master_info(masters: Masters, *sections: str) -> list[Mapping[str, str]]:

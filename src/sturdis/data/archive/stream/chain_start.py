@@ -5,11 +5,13 @@ from collections.abc import Mapping
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from sturdis.access.redis.eviction import may_evict_jobs
 from sturdis.data.archive import layout
 from sturdis.data.archive.layout import Chain, SnapshotRecord, StreamPosition
 from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import rollbacks
+from sturdis.model.replies import get_int_field
 
 
 class ChainStartRecord(SnapshotRecord, frozen=True):
@@ -25,6 +27,8 @@ class ChainStartRecord(SnapshotRecord, frozen=True):
     """How often the server had been flushed, if at all and if known."""
     observed_stop: bool | UnsetType = UNSET
     """Whether the backup process saw the previous server stop, and this one was never flushed."""
+    evictions: int | UnsetType = UNSET
+    """How many keys the server had evicted, if any, and if they can have been jobs."""
 
     def get_inherited_offset(self, position: str) -> int | None:
         """Return the offset of `inherited`, if it is in the same history as `position`."""
@@ -44,6 +48,11 @@ def has_kept_running(info: Mapping[str, str], now: StreamPosition, end: StreamPo
     started_ms = rollbacks.find_start_ms(info, now.time_ms)
     is_older = started_ms is not None and started_ms + rollbacks.UPTIME_ERROR_MS < end.time_ms
     return is_older and now.offset >= end.offset and not rollbacks.was_replica(info)
+
+
+def count_job_evictions(info: Mapping[str, str]) -> int:
+    """Return the number of keys that a server has evicted, or 0 if none can have been a job."""
+    return get_int_field(info, "evicted_keys") if may_evict_jobs(info) else 0
 
 
 def read_start_record(store: Store, chain: Chain) -> ChainStartRecord:

@@ -29,6 +29,7 @@ from sturdis.access.bullmq.export_format import (
 from sturdis.data.archive.stream.loss.deletions import Kind, list_unqueued_jobs
 from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand, extract_members
+from sturdis.data.restore.queues.gap_verdicts import GapVerdict
 from sturdis.data.restore.queues.job_records import (
     CommandArgs,
     DeletedJob,
@@ -39,7 +40,6 @@ from sturdis.data.restore.queues.job_records import (
     parse_zadd_members,
     update_hash,
 )
-from sturdis.data.restore.queues.untraced import UntracedJobs
 from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.events import STARTED_STATES
 from sturdis.model.bullmq.keys import (
@@ -194,20 +194,17 @@ class QueueReplayState:
         self,
         lines: Callable[[], Iterable[tuple[int, QueueRecord]]],
         time_ms: int,
-        finished_ids: Collection[bytes],
+        verdicts: Mapping[bytes, GapVerdict],
         *,
         went_back: bool,
-        untraced: UntracedJobs | None = None,
     ) -> bool:
         """Resume from the export taken after a gap. Return True if any data was lost.
 
         Args:
             lines: Returns the lines of that export.
             time_ms: When the gap began.
-            finished_ids: The jobs known to have finished or been removed during the gap.
-            went_back: Whether the queue is known to have been rolled back. If not, missing
-                jobs may have finished or been removed during the gap.
-            untraced: The jobs that may have run without any record.
+            verdicts: The jobs that are gone, unless they have finished or were removed.
+            went_back: Whether the queue is known to have been rolled back.
         """
         old_jobs = self.jobs
         old_schedulers = self._schedulers
@@ -216,21 +213,11 @@ class QueueReplayState:
         old_deduplication = self._deduplication
         self.load_export(lines())
 
-        missing_jobs = [
-            job for job in old_jobs.values() if not _is_same_job(job, self.jobs.get(job.id))
-        ]
-        missing_jobs = [job for job in missing_jobs if job.id not in finished_ids]
+        judged = [job for job in old_jobs.values() if job.id in verdicts]
+        missing_jobs = [job for job in judged if not verdicts[job.id].has_hash]
         fate: LossStatus = "lost" if went_back or self._undo_removals else "vanished"
-
         for job in self._exclude_rescheduled(missing_jobs, old_schedulers):
-            loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
-            other = self.jobs.get(job.id)
-            if other and not rules.is_added_later(other.timestamp, job.timestamp):
-                loss.outdated_timestamp = other.timestamp
-            if untraced:
-                loss.is_untraced = job.id in untraced.may_have_run
-                loss.may_have_run = loss.is_untraced or job.id in untraced.runnable_in_gap
-            self._record_loss(job, loss)
+            self._record_gap_loss(job, verdicts[job.id], time_ms)
 
         missing_schedulers = [name for name in old_schedulers if name not in self._schedulers]
         for name in missing_schedulers:
@@ -250,19 +237,20 @@ class QueueReplayState:
         # Reload the export to match the new losses against jobs that were already restored.
         if missing_jobs:
             self.load_export(lines())
-        return fate == "lost" and bool(missing_jobs or missing_schedulers or missing_settings)
+        orphans = [job for job in judged if verdicts[job.id].has_hash]
+        unsure = {job.id for job in orphans if verdicts[job.id].verdict == "unsure"}
+        self._record_orphans(orphans, "lost", time_ms, unsure)
+        has_lost_jobs = any(verdicts[job.id].verdict != "presumed" for job in judged)
+        return has_lost_jobs or (fate == "lost" and bool(missing_schedulers or missing_settings))
 
-    def record_unqueued_jobs(
-        self, jobs: Iterable[TrackedJob], time_ms: int, may_have_run: Collection[bytes]
-    ) -> bool:
-        """After `resume`, record the jobs that are now orphaned. Return True if there are any."""
-        orphans = [
-            job
-            for job in jobs
-            if _is_same_job(job, self.jobs.get(job.id)) and not self.jobs[job.id].state
-        ]
-        self._record_orphans(orphans, "lost", time_ms, may_have_run)
-        return bool(orphans)
+    def _record_gap_loss(self, job: TrackedJob, verdict: GapVerdict, time_ms: int) -> None:
+        fate: LossStatus = "vanished" if verdict.verdict == "presumed" else "lost"
+        loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
+        loss.may_have_run, loss.is_untraced = verdict.verdict == "unsure", verdict.is_untraced
+        other = self.jobs.get(job.id)
+        if other and not rules.is_added_later(other.timestamp, job.timestamp):
+            loss.outdated_timestamp = other.timestamp
+        self._record_loss(job, loss)
 
     def has_job(self, line: QueueRecord) -> bool:
         """Return whether a line of a later export is one of the tracked jobs."""

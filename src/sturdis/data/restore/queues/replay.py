@@ -9,7 +9,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from types import MappingProxyType
 
 from sturdis.access.bullmq import (
     discovery,
@@ -17,6 +16,7 @@ from sturdis.access.bullmq import (
     queues,
 )
 from sturdis.access.bullmq.export_format import QueueRecord
+from sturdis.access.bullmq.history import read_all as read_markers
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
@@ -26,19 +26,18 @@ from sturdis.data.archive.layout import StreamSegment
 from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.overwrites import StrandedJob
+from sturdis.data.archive.stream.loss.repeat_deletions import iter_written_jobs
 from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_units
 from sturdis.data.ledger import rollbacks
+from sturdis.data.ledger.lines import get_event_ms
+from sturdis.data.ledger.snapshot_ends import LaterEnds, date_snapshot
 from sturdis.data.restore.live import find_staging_databases
 from sturdis.data.restore.plan import AtOffset
+from sturdis.data.restore.queues.gap_verdicts import GapFacts, judge_gap
 from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.job_records import DeletedJob
 from sturdis.data.restore.queues.outcomes import RestoreScope
 from sturdis.data.restore.queues.queue_exports import QueueExport, QueueExports
-from sturdis.data.restore.queues.untraced import (
-    UntracedJobs,
-    classify_missing_jobs,
-    find_runnable_jobs,
-)
 from sturdis.model.bullmq.changes import find_finished_jobs
 from sturdis.model.bullmq.identity import is_stub
 from sturdis.model.bullmq.queues import Queue, queue_from_base
@@ -62,23 +61,17 @@ class _GapComparison:
 
     progress: QueueCounters
     """The queue's counters before the gap."""
-    went_back: bool | None
-    has_marks: bool
-    """Whether the queue has restore markers on either side of the gap."""
-    is_untraced: bool = False
+    facts: GapFacts
     may_lack_only_events: bool = False
     """Whether the events stream is gone or new, although the ID counter has not decreased."""
-    could_run_unseen: bool = False
-    """Whether workers could run jobs during the gap, and no events show which."""
-    orphans: Collection[bytes] = ()
-    finished_ids: Collection[bytes] = ()
+    has_orphans: bool = False
     export_before: QueueExport | None = None
     export_after: QueueExport = field(default_factory=QueueExport)
 
     @property
     def is_intact(self) -> bool:
         """Whether the queue is known to have lost nothing."""
-        return self.went_back is False and not self.orphans
+        return self.facts.went_back is False and not (self.has_orphans or self.facts.has_evictions)
 
 
 class StreamReplay:
@@ -199,8 +192,9 @@ class StreamReplay:
         *,
         went_back_whole: bool,
         find_new_keys: NewKeyFinder = lambda: None,
-        orphans: Mapping[Queue, Collection[bytes]] = MappingProxyType({}),
+        with_orphans: Collection[Queue] = (),
         is_unobserved: bool = False,
+        has_evictions: bool = False,
     ) -> bool:
         """Compare the data before and after a gap. Return True if anything was lost.
 
@@ -208,8 +202,8 @@ class StreamReplay:
         queues known to have lost jobs in the gap, for example to a drain, which emits no event.
         `went_back_whole` is true if the server is known to have restarted with no data or stale
         data. `find_new_keys` returns the keys that the server's snapshot lacked, if they are known.
-        `orphans` has the jobs whose repair or restore was undone in the gap. `is_unobserved` means
-        that the server may have been up during the gap, so that workers could run jobs.
+        In the queues `with_orphans`, jobs have lost their place. `is_unobserved` means that the
+        server may have been up during the gap, so that workers could run jobs.
 
         Only one temporary server runs at a time, since each holds all the queues in memory.
         """
@@ -219,10 +213,14 @@ class StreamReplay:
                 with keyspace.using_database(conn, queue.db):
                     progress = live.read_progress(conn, queue)
                 went_back = queue in hit or (went_back_whole and not progress.last_event)
-                comparisons[queue] = _GapComparison(
-                    progress, went_back or None, _has_restore_marks(conn, queue)
+                facts = GapFacts(
+                    went_back=went_back or None,
+                    has_marks=_has_restore_marks(conn, queue),
+                    had_events=bool(progress.last_event),
+                    has_evictions=has_evictions,
                 )
-                comparisons[queue].orphans = orphans.get(queue, ())
+                has_orphans = queue in with_orphans
+                comparisons[queue] = _GapComparison(progress, facts, has_orphans=has_orphans)
             # Export now, since an unused export is cheaper than reloading the chain.
             likely = (queue for queue in comparisons if went_back_whole or queue in hit)
             for queue, export in self._load(conn, likely).items():
@@ -239,7 +237,7 @@ class StreamReplay:
                 with keyspace.using_database(conn, queue.db or 0):
                     has_events = events.has_events(conn, queue, comparison.progress.last_event)
                 # A rollback to before a restore keeps the last event, since a restore adds none.
-                comparison.could_run_unseen = not has_events or bool(comparison.orphans)
+                comparison.facts.is_blind = not has_events or comparison.has_orphans
 
         possibly_affected = {
             queue: comparison
@@ -263,7 +261,7 @@ class StreamReplay:
     ) -> None:
         """Leave out what the application has removed from a Bull queue since the restart."""
         history = self.histories[queue]
-        if comparison.progress.last_event or comparison.orphans or self._undo_removals:
+        if comparison.progress.last_event or comparison.has_orphans or self._undo_removals:
             return
         lines = self._iter_lines(comparison.export_after)
         # Without a surviving job, the whole queue may have been deleted after the restart.
@@ -274,61 +272,45 @@ class StreamReplay:
             return (queue.db or 0, queue.key(suffix)) not in new_keys
 
         history.forget_loaded(is_loaded)
-        comparison.finished_ids = {*filter(is_loaded, history.jobs)}
+        comparison.facts.ends = LaterEnds(ids={*filter(is_loaded, history.jobs)})
 
     def _read_after_gap(
         self, conn: RedisConnection, comparisons: Mapping[Queue, _GapComparison]
     ) -> None:
         for queue, comparison in comparisons.items():
-            comparison.went_back = comparison.went_back or _was_rolled_back(
-                conn, queue, comparison.progress
-            )
+            facts = comparison.facts
+            facts.went_back = facts.went_back or _was_rolled_back(conn, queue, comparison.progress)
         affected = {queue: gap for queue, gap in comparisons.items() if not gap.is_intact}
         # Order matters: a job that runs concurrently on a live server must appear in its events.
         exports = self.exports.add(conn, affected)
         for queue, comparison in affected.items():
+            facts, before = comparison.facts, comparison.progress
+            facts.ends = _read_later_ends(conn, queue, before, had_marks=facts.has_marks)
             if queue in exports:
                 comparison.export_after = exports[queue]
-                comparison.is_untraced = _has_incomplete_events(conn, queue, comparison.progress)
-                comparison.may_lack_only_events = _may_lack_only_events(
-                    conn, queue, comparison.progress
-                )
-                comparison.has_marks |= _has_restore_marks(conn, queue)
-            comparison.finished_ids = _find_finished_since(conn, queue, comparison.progress)
+                comparison.may_lack_only_events = _may_lack_only_events(conn, queue, before)
+                facts.lacks_events = _has_incomplete_events(conn, queue, before)
+                facts.has_marks |= _has_restore_marks(conn, queue)
 
     def _resume(
         self, history: QueueReplayState, comparison: _GapComparison, period_ms: range
     ) -> bool:
         """Resume replaying a queue after a gap. Return True if it lost any data."""
-        lines = partial(self.exports.iter_lines, comparison.export_after)
+        facts = comparison.facts
+        before = partial(self._iter_lines, comparison.export_before)
+        after = partial(self._iter_lines, comparison.export_after)
         # Users delete the events to free memory. Old jobs then survive, and others may have run.
-        if comparison.may_lack_only_events and not comparison.has_marks:
-            comparison.is_untraced |= any(history.has_job(line) for _reference, line in lines())
+        if comparison.may_lack_only_events and not facts.has_marks:
+            facts.lacks_events |= any(map(history.has_job, after()))
         # A generated ID can only be reused if the counter went backward.
-        went_back = comparison.went_back or any(
-            history.is_id_reused(line, comparison.finished_ids) for _reference, line in lines()
+        facts.went_back = went_back = facts.went_back or any(
+            history.is_id_reused(line, facts.ends.ids) for line in after()
         )
-        untraced = UntracedJobs()
-        if went_back and comparison.is_untraced:
-            untraced = classify_missing_jobs(
-                self._iter_lines(comparison.export_before),
-                self._iter_lines(comparison.export_after),
-                period_ms.stop,
-                trust_survivors=not (
-                    comparison.has_marks or comparison.orphans or comparison.progress.last_event
-                ),
-            )
-        if comparison.could_run_unseen:
-            before = self._iter_lines(comparison.export_before)
-            untraced.runnable_in_gap = find_runnable_jobs(before, period_ms.stop)
-        finished_ids = {*comparison.finished_ids, *(() if self._undo_removals else untraced.kept)}
-        unqueued = [job for name in comparison.orphans if (job := history.jobs.get(name))]
-        has_lost = history.resume(
-            lines, period_ms.start, finished_ids, went_back=went_back, untraced=untraced
+        verdicts = judge_gap(
+            before, after, facts, period_ms.stop, undo_removals=self._undo_removals
         )
-        has_lost |= history.record_unqueued_jobs(
-            unqueued, period_ms.start, untraced.runnable_in_gap
-        )
+        lines = partial(self.exports.iter_lines, comparison.export_after)
+        has_lost = history.resume(lines, period_ms.start, dict(verdicts), went_back=went_back)
         unwritable = comparison.export_after.unwritable
         return history.track_unexportable(unwritable, is_loss=went_back) or has_lost
 
@@ -462,25 +444,32 @@ def _has_restore_marks(conn: RedisConnection, queue: Queue) -> bool:
         return execute_pipeline(conn, [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))]) == [1]
 
 
-def _find_finished_since(
-    conn: RedisConnection, queue: Queue, before: QueueCounters
-) -> Collection[bytes]:
-    """Return the IDs of jobs that finished since `before` or are withheld after a rollback."""
+def _read_later_ends(
+    conn: RedisConnection, queue: Queue, before: QueueCounters, *, had_marks: bool
+) -> LaterEnds:
+    """Read which IDs have ended since `before`, and what tells whose ends those are."""
     last = before.last_event
     with keyspace.using_database(conn, queue.db or 0):
         current = live.read_progress(conn, queue)
+        first = current.first_event
         # With incomplete events, a new job with a reused ID could be mistaken for the lost job.
-        if not (last and current.first_event) or event_order(current.first_event) > event_order(
-            last
-        ):
-            return ()
+        if not (last and first) or event_order(first) > event_order(last):
+            return LaterEnds()
         ended = [*find_finished_jobs(events.read(conn, queue, last, current.last_event))]
         reads = (("HMGET", queue.key(job), "timestamp", "finishedOn") for job in ended)
         hashes = zip(ended, map(as_array, execute_pipeline(conn, reads)), strict=True)
-        finished_ids = {job for job, values in hashes if not (values and is_stub(*values))}
+        ids = {job for job, values in hashes if not (values and is_stub(*values))}
         if events.has_events(conn, queue, last):
-            return finished_ids
-        earlier_events = events.read(conn, queue, "", last)
-        return finished_ids.union(
-            filter(None, (rollbacks.get_held_job(event.fields) for event in earlier_events))
+            return LaterEnds(ids=ids)
+        held = (
+            rollbacks.get_held_job(event.fields) for event in events.read(conn, queue, "", last)
+        )
+        last_ms = get_event_ms(events.read_last_id(conn, queue, last))
+        is_earlier_stream = last_ms < get_event_ms(before.first_event)
+        return LaterEnds(
+            ids=ids,
+            held={*filter(None, held)},
+            newest_ms=date_snapshot(last_ms, is_earlier_stream=is_earlier_stream),
+            first_event_ms=get_event_ms(first) if had_marks else 0,
+            restored={*iter_written_jobs(read_markers(conn, queue).items())},
         )

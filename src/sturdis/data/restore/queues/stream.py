@@ -325,9 +325,9 @@ class LostJobSearch:
         start: AtOffset | RedisConnection
         went_back_whole = self._request.started_empty
         affected: set[Queue] = set()
-        orphans: dict[Queue, set[bytes]] = {}
+        with_orphans: set[Queue] = set()
         inherited = None
-        is_unobserved = True
+        is_unobserved, has_evictions = True, False
         if isinstance(after, Chain):
             record = read_start_record(self._store, after)
             inherited = record.get_inherited_offset(restart.position)
@@ -336,12 +336,16 @@ class LostJobSearch:
             for loss in self._confirmed_restart_losses:
                 if loss.chain == before.name:
                     affected.update(lost.queue for lost in loss.queues if not lost.has_only_orphans)
-                    orphans |= {lost.queue: lost.orphans for lost in loss.queues if lost.orphans}
+                    with_orphans.update(
+                        lost.queue for lost in loss.queues if lost.orphans or lost.has_only_orphans
+                    )
                     went_back_whole |= bool(loss.came_back)
             # A server that came back with all its jobs could run them before they were deleted.
             has_all_writes = record.has_all_writes(restart.position, restart.offset)
             came_back_whole = has_all_writes and not (record.from_aof and went_back_whole)
             is_unobserved = came_back_whole or not record.observed_stop
+            earlier_evictions = read_start_record(self._store, before).evictions
+            has_evictions = bool(record.evictions) and record.evictions != earlier_evictions
         else:
             start = after
             until_ms = clock.now_ms()
@@ -356,8 +360,9 @@ class LostJobSearch:
             affected,
             went_back_whole=went_back_whole,
             find_new_keys=cache(partial(find_new_keys, self._store, before, inherited)),
-            orphans=orphans,
+            with_orphans=with_orphans,
             is_unobserved=is_unobserved,
+            has_evictions=has_evictions,
         ):
             return False
         self._selected_events.append(restart)

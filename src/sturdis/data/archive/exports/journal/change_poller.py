@@ -13,12 +13,9 @@ from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.search import MAX_SCAN_COUNT
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline, info
+from sturdis.access.redis.eviction import may_evict_jobs
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports.live import (
-    extract_replication_ids,
-    may_evict_jobs,
-    read_master_info,
-)
+from sturdis.data.archive.exports.live import extract_replication_ids, read_master_info
 from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq.changes import JobChange

@@ -22,6 +22,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import lines, rollbacks
 from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.rollbacks import PreRestartJob, Presence, SnapshotCutoff, identify_job
+from sturdis.data.ledger.snapshot_ends import date_snapshot
 from sturdis.data.ledger.table import HAS_SUCCESSOR, IS_EXPECTED, IS_SURVIVOR
 from sturdis.data.ledger.verdict import Hole, Wipe
 from sturdis.errors import suppress_codes
@@ -352,9 +353,8 @@ def date_snapshots(period: Period, queue: QueueHistory, server: PairedServer) ->
     for hole in (hole for hole in queue.wipes if hole.wipe == "rollback" and hole.last_event):
         with server.select(queue.name) as (conn, live_queue):
             event_ms = lines.get_event_ms(events.read_last_id(conn, live_queue, hole.last_event))
-        # A job in the snapshot can seem newer, unless the snapshot predates the queue's events.
         is_earlier_stream = event_ms < first_ms or queue.wipes[0] is not hole
-        hole.snapshot_ms = event_ms and event_ms + (0 if is_earlier_stream else MAX_CLOCK_SKEW_MS)
+        hole.snapshot_ms = date_snapshot(event_ms, is_earlier_stream=is_earlier_stream)
 
 
 def exclude_held_jobs(period: Period, queue: QueueHistory, server: PairedServer) -> None:

@@ -19,7 +19,6 @@ from sturdis.data.archive.records.losses import (
     SINGLE_QUEUE_CAUSES,
     LossCause,
     LostQueue,
-    QueueGapComparison,
     QuietLoss,
     StreamLoss,
 )
@@ -137,10 +136,9 @@ class ChainReviewer:
         for loss in self._review.losses:
             for lost in loss.queues:
                 after = self._get_inventory_at(offset)
-                if lost.stuck_ids:
-                    states = self._get_states_at(offset)
-                    stuck_jobs.subtract_requeued_jobs(lost, loss.time_ms, after, states)
-                after.subtract_present_jobs(lost)
+                stuck_jobs.subtract_present_jobs(
+                    lost, loss.time_ms, after, partial(self._get_states_at, offset)
+                )
 
     def _list_lost_queues(self) -> list[LostQueue]:
         return [queue for loss in self._review.losses for queue in loss.queues]
@@ -257,7 +255,7 @@ class ChainReviewer:
             record = read_start_record(self._store, self._chain)
             restart = RestartGap(self._store, previous, loss, record)
             restart.evaluate_eventless_queues(comparisons, before, after)
-        orphans = self._find_new_orphans(loss, previous, comparisons, before, after)
+        orphans = self._find_new_orphans(loss, previous, queues, before, after)
         # They prove a drain, and are no survivors, which would show where a snapshot ends.
         for queue in (queue for queue in orphans if not comparisons[queue].was_rolled_back):
             comparisons[queue] = replace(
@@ -294,21 +292,18 @@ class ChainReviewer:
         self,
         loss: StreamLoss,
         previous: Chain,
-        comparisons: Mapping[Queue, QueueGapComparison],
+        queues: Sequence[Queue],
         before: JobInventory,
         after: JobInventory,
     ) -> dict[Queue, LostQueue]:
-        """Return the orphans of each queue whose events do not account for a gap."""
+        """Return the jobs of each queue that have lost their place in a gap."""
         load_states = partial(self._get_states_at, self._chain.snapshots[0].offset)
         with closing(ChainCursor(self._store, previous, StateKeys, self._checkpoint)) as earlier:
             parts = [
                 stuck_jobs.find_new_orphans(
                     queue, before, after, load_states, partial(earlier.seek, loss.offset)
                 )
-                for queue, comparison in comparisons.items()
-                if comparison.was_drained
-                or comparison.events is None
-                or not (comparison.is_continuous or comparison.was_rolled_back)
+                for queue in queues
             ]
         return {part.queue: part for part in parts if part.jobs}
 

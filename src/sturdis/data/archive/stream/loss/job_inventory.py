@@ -30,6 +30,7 @@ from sturdis.data.archive.stream.loss.repeat_deletions import (
 from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, SnapshotKey
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
 from sturdis.data.ledger import rollbacks
+from sturdis.data.ledger.snapshot_ends import LaterEnds, date_snapshot
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.identity import get_original_id, get_scheduler_prefix
 from sturdis.model.bullmq.invariants import MIN_INHERITED_LEAD_MS
@@ -148,6 +149,7 @@ class JobInventory:
             lambda: deque(maxlen=MAX_SAMPLES)
         )
         """Sampled event IDs for each stream, used to identify an older snapshot."""
+        self._first_events: dict[tuple[int, bytes], bytes] = {}
         self._has_repairs = False
         self.staging: set[int] = set()
         """The staging databases used by `restore --replace`."""
@@ -202,6 +204,7 @@ class JobInventory:
             oldest = (entry for entry, _fields in islice(key.entries(()), 1))
             ends = (*oldest, key.stream_state()[0])
             self._sampled_events[db, name].extend(b"%d-%d" % entry for entry in ends)
+            self._first_events[db, name] = b"%d-%d" % ends[0]
 
     def apply(self, write: WriteCommand) -> None:
         """Apply a replicated command to the queues and jobs."""
@@ -239,6 +242,7 @@ class JobInventory:
 
     def _add_event(self, db: int, key: bytes, event: bytes) -> None:
         self._set_part(db, key, event)
+        self._first_events.setdefault((db, key), event)
         if self._event_counts[db, key] % EVENTS_PER_SAMPLE == 0:
             self._sampled_events[db, key].append(event)
         self._event_counts[db, key] += 1
@@ -292,10 +296,13 @@ class JobInventory:
             if key.endswith(_QUEUE_KEY_SUFFIXES):
                 self._execute("DELETE FROM parts WHERE db = ? AND key = ?", (db, key))
                 self._sampled_events.pop((db, key), None)
+                self._first_events.pop((db, key), None)
                 del self._event_counts[db, key]
 
     def _flush(self, db: int | None) -> None:
         self.staging = set() if db is None else self.staging - {db}
+        first_events = self._first_events.items()
+        self._first_events = {key: event for key, event in first_events if db not in (None, key[0])}
         for table in _TABLES:
             self._execute(f"DELETE FROM {table} WHERE ?1 IS NULL OR db = ?1", (db,))  # noqa: S608
 
@@ -428,13 +435,21 @@ class JobInventory:
         stubs = self._execute(query, (queue.db or 0, start, queue.base_bytes + b";"))
         return replace(summary, ran=summary.ran - {key.removeprefix(start) for (key,) in stubs})
 
-    def find_held_jobs(self, queue: Queue, until: EventId) -> set[bytes]:
-        """Return the jobs that were deferred by snapshot events up to `until`."""
+    def get_first_event_ms(self, queue: Queue) -> int:
+        """Return the time of the oldest known event of a queue's current stream."""
+        first = self._first_events.get((queue.db or 0, queue.key(b"events")), b"")
+        return _parse_int(first.partition(b"-")[0])
+
+    def read_snapshot_events(self, queue: Queue, until: EventId) -> tuple[int, set[bytes]]:
+        """Return the time of the snapshot's last event up to `until`, and the jobs held by then."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ? AND stream NOT NULL"
         row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
-        entries = SnapshotKey.from_rdb(row[0]).entries(()) if row else ()
-        held = (rollbacks.get_held_job(fields) for entry, fields in entries if entry <= until)
-        return {*filter(None, held)}
+        last_ms, held = 0, set()
+        for entry, fields in SnapshotKey.from_rdb(row[0]).entries(()) if row else ():
+            if entry <= until:
+                last_ms = entry[0]
+                held.add(rollbacks.get_held_job(fields))
+        return last_ms, {*filter(None, held)}
 
     def has_older_events(self, before: "JobInventory") -> bool:
         """Return whether this snapshot has an older version of any event stream in `before`."""
@@ -636,12 +651,12 @@ def find_lost_jobs(
             drained.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
         after.subtract_present_jobs(drained)
         return drained
-    ran = seen.events.ran if seen and seen.events else frozenset()
-    if after is not None:
-        ran |= after.find_held_jobs(queue, before.last_event(queue))
+    ends = _find_later_ends(queue, before, after, seen) if after and seen else LaterEnds()
 
     def is_lost(job: InventoryJob) -> bool:
-        if job.id in ran or job.is_finished or (seen and job.id in seen.loaded_ids):
+        if job.is_finished or (seen and job.id in seen.loaded_ids):
+            return False
+        if ends.attribute(job.id, job.timestamp) == "own":
             return False
         cutoff = seen.cutoff if seen and not job.is_scheduled else None
         if cutoff and cutoff.locate(job.number, job.timestamp) == "kept":
@@ -660,6 +675,23 @@ def find_lost_jobs(
         _skip_older_markers(lost, before, after)
         after.subtract_present_jobs(lost)
     return lost
+
+
+def _find_later_ends(
+    queue: Queue, before: JobInventory, after: JobInventory, seen: QueueGapComparison
+) -> LaterEnds:
+    last_ms, held = after.read_snapshot_events(queue, before.last_event(queue))
+    ran = seen.events.ran if seen.events else ()
+    if seen.is_continuous or not last_ms:
+        return LaterEnds(ids=ran, held=held)
+    is_earlier_stream = last_ms < before.get_first_event_ms(queue)
+    return LaterEnds(
+        ids=ran,
+        held=held,
+        newest_ms=date_snapshot(last_ms, is_earlier_stream=is_earlier_stream),
+        first_event_ms=after.get_first_event_ms(queue) if before.has_marks(queue) else 0,
+        restored={*iter_written_jobs(after.iter_marks(queue))},
+    )
 
 
 def _skip_older_markers(lost: LostQueue, before: JobInventory, after: JobInventory) -> None:

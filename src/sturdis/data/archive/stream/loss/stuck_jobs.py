@@ -16,7 +16,7 @@ from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInve
 from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import WriteCommand
-from sturdis.model.bullmq.identity import get_scheduler_prefix
+from sturdis.model.bullmq.identity import get_original_id, get_scheduler_prefix
 from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.requeue_marks import parse_requeue_marks
@@ -150,10 +150,30 @@ def subtract_removed_jobs(lost: LostQueue, writes: Sequence[WriteCommand]) -> No
         lost.mark_present(job, lost.by_id.get(job, 0))
 
 
-def subtract_requeued_jobs(
+def subtract_present_jobs(
+    lost: LostQueue, lost_ms: int, after: JobInventory, load_states: Callable[[], StateKeys]
+) -> None:
+    """Remove the jobs that are back after a gap. One that is back without a place stays lost."""
+    queue = lost.queue
+    if lost.stuck_ids:
+        _subtract_requeued_jobs(lost, lost_ms, after, load_states())
+
+    def is_missing(job: InventoryJob) -> bool:
+        return lost.is_missing(get_original_id(job.id, job.timestamp), job.timestamp)
+
+    jobs = [job for job in after.jobs(queue) if not job.is_finished and is_missing(job)]
+    after.subtract_present_jobs(lost)
+    jobs = [job for job in jobs if not (job.is_scheduled or is_missing(job))]
+    if jobs and _is_tracked(states := load_states(), queue, UNFINISHED_KEYS):
+        listed = _list_known_ids(states, queue, UNFINISHED_KEYS)
+        for job in (job for job in jobs if job.id not in listed):
+            lost.add_by_id(job.id, job.timestamp, is_ordinary=True)
+            lost.orphans.add(job.id)
+
+
+def _subtract_requeued_jobs(
     lost: LostQueue, lost_ms: int, after: JobInventory, states: StateKeys
 ) -> None:
-    """Find the jobs that are no longer stuck after a gap. Call `subtract_present_jobs` next."""
     fields = ((to_text(name), to_text(value)) for name, value in after.iter_marks(lost.queue))
     for (name, text), mark in parse_requeue_marks(fields).items():
         job_id = to_bytes(name)

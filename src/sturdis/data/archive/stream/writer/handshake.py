@@ -16,7 +16,11 @@ from sturdis.data.archive.records import segments
 from sturdis.data.archive.records.segments import SnapshotUpload
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import require_writable
-from sturdis.data.archive.stream.chain_start import ChainStartRecord, has_kept_running
+from sturdis.data.archive.stream.chain_start import (
+    ChainStartRecord,
+    count_job_evictions,
+    has_kept_running,
+)
 from sturdis.data.archive.stream.primary import FullResync, PartialResync, ReplicationConnection
 from sturdis.data.archive.stream.writer import resync_gate, succession
 from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
@@ -162,6 +166,7 @@ class ReplicationHandshake:
             from_disk=server.has_saved_snapshot or UNSET,
             flushes=flushes or UNSET,
             observed_stop=(is_restart and flushes == 0) or UNSET,
+            evictions=count_job_evictions(server.info) or UNSET,
         )
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)

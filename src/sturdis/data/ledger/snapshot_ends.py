@@ -1,0 +1,51 @@
+"""Tells which job an end belongs to, after a snapshot has brought back older jobs and IDs."""
+
+from collections.abc import Collection
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
+from sturdis.model.bullmq.identity import get_original_id
+
+Attribution = Literal["own", "none", "unknown"]
+
+
+def date_snapshot(last_event_ms: int, *, is_earlier_stream: bool) -> int:
+    """Return the highest timestamp that a job in a snapshot can have, or 0 if it has no events.
+
+    A job can seem newer than its event, unless the queue was deleted after the snapshot.
+    """
+    return last_event_ms and last_event_ms + (0 if is_earlier_stream else MAX_CLOCK_SKEW_MS)
+
+
+class LaterEnds(Struct, frozen=True, kw_only=True):
+    """The jobs that have ended since a gap began, and the snapshot that they came from."""
+
+    ids: Collection[bytes] = ()
+    """The IDs that have ended without having been added since."""
+    held: Collection[bytes] = ()
+    """The IDs that the snapshot still holds back. The server adds those jobs itself."""
+    newest_ms: int = 0
+    """The result of `date_snapshot`, or 0 if the server has not gone back to older events."""
+    first_event_ms: int = 0
+    """The time of the snapshot's first event, if a restore may have added older jobs since."""
+    restored: Collection[tuple[bytes, int]] = ()
+    """The ID and timestamp of each job that the server marks as restored."""
+
+    def attribute(self, job: bytes, timestamp: int) -> Attribution:
+        """Return whether one of the ends is that of a job from before the gap."""
+        if job in self.held:
+            return "own"
+        if not self.newest_ms:
+            return "own" if job in self.ids else "none"
+        original = get_original_id(job, timestamp)
+        if b"%b-%d" % (original, timestamp) in self.ids:
+            return "own"
+        if original not in self.ids:
+            return "none"
+        if (original, timestamp) in self.restored:
+            return "own" if job == original else "unknown"
+        if timestamp > self.newest_ms:
+            return "none"
+        return "unknown" if timestamp < self.first_event_ms else "own"
