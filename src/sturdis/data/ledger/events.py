@@ -317,4 +317,6 @@ def _is_end_of_older_job(
     has_older_job = ledger.has(
         queue, "id = ? AND is_displaced AND state = 'active'", to_bytes(job.id)
     )
+    if holder.is_initial and change.state == "completed":
+        has_older_job |= queue.reuse.may_predate_census
     return has_older_job and "processedOn" in job.fields and not queue.is_bull

@@ -59,6 +59,8 @@ class IdReuse:
     """The completed jobs whose ID ran again. Like the fields above, it holds serial numbers."""
     completed_unread: set[str] = field(default_factory=set)
     """The IDs that an older job completed before the new job with that ID was read."""
+    may_predate_census: bool = False
+    """Whether jobs of the first census can have overwritten others, which then have no row."""
 
 
 @dataclass

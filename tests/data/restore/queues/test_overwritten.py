@@ -227,6 +227,7 @@ COMPLETE_JOB = (
         (StreamEnv, "bullmq", "worker", False, True),
         (JournalEnv, "bullmq", "worker", True, True),
         (JournalEnv, "bullmq", "worker with a fast clock", False, True),
+        (JournalEnv, "bullmq", "worker with a fast clock", True, True),
         (JournalEnv, "bullmq", "retention", False, True),
         pytest.param(StreamEnv, "bull", "retention", True, False, marks=BULL),
     ],

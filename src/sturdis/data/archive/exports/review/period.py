@@ -126,12 +126,14 @@ class Period:
         """How long the oldest Bull change in the last segment waited to be stored."""
         self._tracking = {base.tracking}
         self._journaled_removals: int | None = 0
+        evicted = {name for loss in base.losses if loss.kind == "eviction" for name in loss.queues}
         for state in (state for state in base.queues if self.is_in_scope(state.name)):
             queue = self.ledger.get_queue(state.name)
             queue.cursor = state.before.last_event
             queue.census_event = state.progress.last_event
             queue.census_ids = range(state.before.last_id + 1, state.progress.last_id + 1)
             queue.created_ms = state.progress.created_ms
+            queue.reuse.may_predate_census = state.name in evicted
             self.feeds[state.name] = QueueFeed(
                 state, is_journaled=True, newest_id=state.before.last_id
             )
