@@ -96,10 +96,13 @@ class Application:
             )
 
     def restore(self):
-        """Another run puts a lost job back, under a new id."""
+        """Another run puts a lost job back, under a new id, or under its own if that is free."""
         if waiting := [job for job, state in self.lost.items() if state == "waiting"]:
             del self.lost[job := self.random.choice(waiting)]
-            self.put((job[0] if "-" in job[0] else f"{job[0]}-{job[1]}", job[1]))
+            own_id = job[0].partition("-")[0]
+            used_ids = {other[0] for other in (*self.waiting, *self.active, *self.completed)}
+            is_free = own_id not in used_ids and int(own_id) <= self.counter
+            self.put((own_id if is_free else f"{own_id}-{job[1]}", job[1]))
 
     def lose(self, kind, **states):
         self.accidents.append(kind)
