@@ -11,6 +11,11 @@ class ErrorReply(Struct, frozen=True):
     text: str
 
     @property
+    def is_redirect(self) -> bool:
+        """Whether another node of the cluster has the key."""
+        return self.text.startswith(("MOVED", "ASK"))
+
+    @property
     def is_forbidden(self) -> bool:
         """Whether the ACL denied access to the command or its keys."""
         return any(marker in self.text for marker in _ACL_ERROR_MARKERS)

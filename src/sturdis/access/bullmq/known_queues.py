@@ -7,7 +7,7 @@ A round is one periodic check of the server. A survey is a round that also sampl
 every queue in full.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.access.bullmq import queues
@@ -18,7 +18,8 @@ from sturdis.access.redis.keyspace import using_database
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.facts import ColocatedServer, KeySample, NotVisible, Unavailable
-from sturdis.model.replies import as_byte_strings
+from sturdis.model.replies import ErrorReply, as_byte_strings
+from sturdis.model.slots import extract_hash_tag
 
 SAMPLE_SIZE = 200
 """Number of keys sampled per database in a repeated search."""
@@ -127,6 +128,8 @@ class NodeQueueCache:
         if found.searched >= found.total:
             cache.is_searched = True
             return found
+        if self._is_node:
+            cache.queues -= _find_moved_queues(conn, cache.queues)
         with using_database(conn, db):
             extra_queues = cache.queues | _scan_next_slice(conn, db, cache)
         return found._replace(
@@ -144,6 +147,14 @@ class NodeQueueCache:
         for database in databases:
             cache = self._databases.setdefault(database.db, _Database())
             cache.queues = {snapshot.queue for snapshot in database.queues} | database.left_out
+
+
+def _find_moved_queues(conn: RedisConnection, known: Collection[Queue]) -> set[Queue]:
+    """Return the queues whose slot has left a cluster node. Reading them there would fail."""
+    tagged = [queue for queue in known if extract_hash_tag(queue.base)]
+    replies = conn.call_all([("EXISTS", queue.key("id")) for queue in tagged]) if tagged else ()
+    pairs = zip(tagged, replies, strict=True)
+    return {queue for queue, reply in pairs if isinstance(reply, ErrorReply) and reply.is_redirect}
 
 
 def _scan_next_slice(

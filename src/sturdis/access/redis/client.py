@@ -638,7 +638,7 @@ def _is_foreign(command: Command, reply: ErrorReply) -> bool:
     Either the key has the wrong type, or it is on another cluster node and lacks the hash tag that
     queues require.
     """
-    if reply.text.startswith(("MOVED", "ASK")):
+    if reply.is_redirect:
         return not extract_hash_tag(_get_command_key(command))
     return reply.text.startswith(("WRONGTYPE", "CROSSSLOT"))
 
