@@ -22,7 +22,8 @@ def test_reads_the_other_queues_of_a_large_master_after_a_slot_has_moved(tmp_pat
         tags = (f"{{q{number}}}" for number in range(50))
         moved, kept = [tag for tag in tags if find_key_owner(servers, tag) is owner][:2]
         for tag in (moved, kept):
-            owner.call_all([("SET", f"{tag}:mails:id", 1), ("HSET", f"{tag}:mails:meta", "a", 1)])
+            owner.call("SET", f"{tag}:mails:id", 1)
+            owner.call("HSET", f"{tag}:mails:meta", "opts.maxLenEvents", 10_000)
         owner.call("EVAL", FILL, 1, kept, 4 * SCAN_SLICE_SIZE)
         known = KnownQueues()
 

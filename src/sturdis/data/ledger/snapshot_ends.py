@@ -6,7 +6,7 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
-from sturdis.model.bullmq.identity import get_original_id
+from sturdis.model.bullmq.identity import get_original_id, may_be_generated
 
 Attribution = Literal["own", "none", "unknown"]
 
@@ -26,10 +26,14 @@ class LaterEnds(Struct, frozen=True, kw_only=True):
     """The IDs that have ended without having been added since."""
     held: Collection[bytes] = ()
     """The IDs that the snapshot still holds back. The server adds those jobs itself."""
-    newest_ms: int = 0
-    """The result of `date_snapshot`, or 0 if the server has not gone back to older events."""
-    first_event_ms: int = 0
-    """The time of the snapshot's first event, if a restore may have added older jobs since."""
+    last_event_ms: int = 0
+    """The time of the snapshot's last event, or 0 if the server has not gone back to one."""
+    is_earlier_stream: bool = False
+    """Whether that was before the oldest known event from before the gap."""
+    was_deleted: bool = False
+    """Whether a deletion of the queue explains that, and not trimming."""
+    created_ms: int = 0
+    """When the snapshot's events began, if a restore may have added older jobs since."""
     restored: Collection[tuple[bytes, int]] = ()
     """The ID and timestamp of each job that the server marks as restored."""
 
@@ -37,7 +41,7 @@ class LaterEnds(Struct, frozen=True, kw_only=True):
         """Return whether one of the ends is that of a job from before the gap."""
         if job in self.held:
             return "own"
-        if not self.newest_ms:
+        if not self.last_event_ms:
             return "own" if job in self.ids else "none"
         original = get_original_id(job, timestamp)
         if b"%b-%d" % (original, timestamp) in self.ids:
@@ -46,6 +50,15 @@ class LaterEnds(Struct, frozen=True, kw_only=True):
             return "none"
         if (original, timestamp) in self.restored:
             return "own" if job == original else "unknown"
-        if timestamp > self.newest_ms:
-            return "none"
-        return "unknown" if timestamp < self.first_event_ms else "own"
+        return self._compare_times(original, timestamp)
+
+    def _compare_times(self, job: bytes, timestamp: int) -> Attribution:
+        is_earlier = self.is_earlier_stream
+        # Only a deletion lets the counter give the same ID to two jobs.
+        may_be_reused = is_earlier or not may_be_generated(job)
+        newest_ms = date_snapshot(self.last_event_ms, is_earlier_stream=is_earlier)
+        if may_be_reused and timestamp > newest_ms:
+            return "none" if is_earlier and self.was_deleted else "unknown"
+        # The snapshot can be from between the job's loss and its restore.
+        oldest_ms = self.created_ms - (MAX_CLOCK_SKEW_MS if is_earlier else 0)
+        return "unknown" if timestamp < oldest_ms else "own"

@@ -302,7 +302,6 @@ def resume_backup(backup_env):
     indirect=["backup_env"],
 )
 def test_runs_after_a_rollback_belong_to_the_jobs_in_the_snapshot(backup_env, is_restored):
-    backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
     backup_env.app(build_add_script("mails", 3))
     with backup_env.backed_up():
         snapshot = backup_env.save()
@@ -359,3 +358,12 @@ def test_lists_a_job_that_may_have_run_without_its_data_in_a_gap(backup_env):
     resume_backup(backup_env)
     missing = sturdis("archive", "missing", backup_env.url, backup_env.address, "--json")
     assert [group["ids"] for group in json.loads(missing.stdout)] == [["1"]]
+
+
+def test_jobs_from_a_fast_clock_that_complete_in_a_gap_are_not_lost(backup_env):
+    backup_env.app(build_add_script("mails", 3, "{ timestamp: Date.now() + 9e4 }"))
+    with backup_env.backed_up():
+        pass
+    backup_env.app(build_finish_script("mails", 3))
+    resume_backup(backup_env)
+    assert backup_env.losses() == []

@@ -30,7 +30,7 @@ from sturdis.data.archive.stream.loss.repeat_deletions import iter_written_jobs
 from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_units
 from sturdis.data.ledger import rollbacks
 from sturdis.data.ledger.lines import get_event_ms
-from sturdis.data.ledger.snapshot_ends import LaterEnds, date_snapshot
+from sturdis.data.ledger.snapshot_ends import LaterEnds
 from sturdis.data.restore.live import find_staging_databases
 from sturdis.data.restore.plan import AtOffset
 from sturdis.data.restore.queues.gap_verdicts import GapFacts, judge_gap
@@ -303,9 +303,10 @@ class StreamReplay:
         if comparison.may_lack_only_events and not facts.has_marks:
             facts.lacks_events |= any(map(history.has_job, after()))
         # A generated ID can only be reused if the counter went backward.
-        facts.went_back = went_back = facts.went_back or any(
+        went_back = facts.went_back or any(
             history.is_id_reused(line, facts.ends.ids) for line in after()
         )
+        facts.went_back = went_back or facts.went_back
         verdicts = judge_gap(
             before, after, facts, period_ms.stop, undo_removals=self._undo_removals
         )
@@ -465,11 +466,12 @@ def _read_later_ends(
             rollbacks.get_held_job(event.fields) for event in events.read(conn, queue, "", last)
         )
         last_ms = get_event_ms(events.read_last_id(conn, queue, last))
-        is_earlier_stream = last_ms < get_event_ms(before.first_event)
         return LaterEnds(
             ids=ids,
             held={*filter(None, held)},
-            newest_ms=date_snapshot(last_ms, is_earlier_stream=is_earlier_stream),
-            first_event_ms=get_event_ms(first) if had_marks else 0,
+            last_event_ms=last_ms,
+            is_earlier_stream=last_ms < get_event_ms(before.first_event),
+            was_deleted=before.is_untrimmed,
+            created_ms=get_event_ms(first) if had_marks and current.is_untrimmed else 0,
             restored={*iter_written_jobs(read_markers(conn, queue).items())},
         )

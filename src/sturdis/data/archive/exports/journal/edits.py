@@ -4,6 +4,7 @@ A named key is due once the events up to its change have been read. A job that w
 event, or that has ended, is not read again.
 """
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -13,7 +14,6 @@ from threading import Lock
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import reader
-from sturdis.access.bullmq.restore.destination import BATCH_SIZE
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline, info
@@ -33,8 +33,9 @@ REREAD_BYTES_PER_SECOND = 256 << 10
 MAX_RESTORED_JOBS = 1_000
 """If a restore has written more jobs, they are left to the export that follows it."""
 
-RESTORE_PAUSE_SECONDS = 3.0
-"""How long after its last write a restore is taken to have ended."""
+MAX_UNMARKED_SECONDS = 60.0
+MIN_UNMARKED_JOBS = 300
+"""Finished jobs get no marker. For this long, this many jobs in one read count as restored too."""
 
 EXPLAINED_READS = 3
 """For how many reads a deletion explains missing keys, whose names can be late."""
@@ -99,8 +100,8 @@ class _QueueEdits:
     cleaned_reads: int = 0
     """For how many more reads the `cleaned` jobs can be among the missing ones."""
     restored_jobs: int = 0
-    restore_ends_at: float = 0
-    """How many jobs have changed during a restore, and the monotonic time at which it is over."""
+    marked_at: float = -math.inf
+    """How many jobs a restore has changed, and the monotonic time of its last marker."""
     digests: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     """The fields of each job's last edit, and its logs and position."""
     not_before: dict[bytes, float] = field(default_factory=dict)
@@ -117,12 +118,12 @@ class _QueueEdits:
 
     def count_restored_jobs(self, now: float) -> int:
         """Return how many jobs the restore that has written the due jobs has written in all."""
-        is_running = now < self.restore_ends_at
-        # Finished jobs get no marker.
-        if not (self.due.has_markers or (is_running and len(self.due.jobs) >= BATCH_SIZE)):
+        is_running = now - self.marked_at < MAX_UNMARKED_SECONDS
+        if self.due.has_markers:
+            self.marked_at = now
+        elif not (is_running and len(self.due.jobs) >= MIN_UNMARKED_JOBS):
             return 0
         self.restored_jobs = len(self.due.jobs) + (self.restored_jobs if is_running else 0)
-        self.restore_ends_at = now + RESTORE_PAUSE_SECONDS
         return self.restored_jobs
 
     def forget_deletions(self) -> None:

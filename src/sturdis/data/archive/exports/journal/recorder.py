@@ -488,7 +488,9 @@ class JournalRecorder:
 
     def _poll_queues(self, masters: Masters, names: Collection[Queue]) -> None:
         self._rereader.polled.difference_update(names)  # if this fails, the next poll repeats it
-        self._polled_blocks |= self._rereader.poll(masters, names, self._follower.cursors)
+        for queue, block in self._rereader.poll(masters, names, self._follower.cursors).items():
+            block.evicted_after = self._polled_blocks.get(queue, block).evicted_after
+            self._polled_blocks[queue] = block
         self._follower.schedule_gap_check(self._polled_blocks)
 
     def _record_recovery(self) -> None:

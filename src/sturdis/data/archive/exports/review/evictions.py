@@ -46,9 +46,13 @@ def has_uncounted_evictions(period: Period, server: PairedServer) -> bool:
         if not queue.is_bull and ledger.has(queue, f"{_IS_ORPHAN} AND NOT is_lost"):
             return True
         with server.select(queue.name) as (conn, live_queue):
+            # A new job with a reused ID looks dangling once, if it ends during the read.
+            dangling = {*_iter_dangling_jobs(ledger, queue, conn, live_queue)}
+            if dangling:
+                dangling.intersection_update(_iter_dangling_jobs(ledger, queue, conn, live_queue))
             if (
-                _find_stubs(period, queue, conn, live_queue)[0]
-                or any(_iter_dangling_jobs(ledger, queue, conn, live_queue))
+                dangling
+                or _find_stubs(period, queue, conn, live_queue)[0]
                 or any(
                     not is_lost for _, is_lost in _iter_childless(ledger, queue, conn, live_queue)
                 )

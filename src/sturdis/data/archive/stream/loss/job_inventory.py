@@ -30,7 +30,7 @@ from sturdis.data.archive.stream.loss.repeat_deletions import (
 from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, SnapshotKey
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
 from sturdis.data.ledger import rollbacks
-from sturdis.data.ledger.snapshot_ends import LaterEnds, date_snapshot
+from sturdis.data.ledger.snapshot_ends import LaterEnds
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.identity import get_original_id, get_scheduler_prefix
 from sturdis.model.bullmq.invariants import MIN_INHERITED_LEAD_MS
@@ -440,16 +440,19 @@ class JobInventory:
         first = self._first_events.get((queue.db or 0, queue.key(b"events")), b"")
         return _parse_int(first.partition(b"-")[0])
 
-    def read_snapshot_events(self, queue: Queue, until: EventId) -> tuple[int, set[bytes]]:
-        """Return the time of the snapshot's last event up to `until`, and the jobs held by then."""
+    def read_snapshot_events(self, queue: Queue, until: EventId) -> LaterEnds:
+        """Return what the snapshot's events up to `until` tell about later ends."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ? AND stream NOT NULL"
         row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
-        last_ms, held = 0, set()
-        for entry, fields in SnapshotKey.from_rdb(row[0]).entries(()) if row else ():
-            if entry <= until:
-                last_ms = entry[0]
-                held.add(rollbacks.get_held_job(fields))
-        return last_ms, {*filter(None, held)}
+        if row is None:
+            return LaterEnds()
+        stream = SnapshotKey.from_rdb(row[0])
+        entries = [(entry, fields) for entry, fields in stream.entries(()) if entry <= until]
+        return LaterEnds(
+            held={*filter(None, (rollbacks.get_held_job(fields) for _entry, fields in entries))},
+            last_event_ms=entries[-1][0][0] if entries else 0,
+            created_ms=self.get_first_event_ms(queue) if stream.stream_state()[1] else 0,
+        )
 
     def has_older_events(self, before: "JobInventory") -> bool:
         """Return whether this snapshot has an older version of any event stream in `before`."""
@@ -680,16 +683,15 @@ def find_lost_jobs(
 def _find_later_ends(
     queue: Queue, before: JobInventory, after: JobInventory, seen: QueueGapComparison
 ) -> LaterEnds:
-    last_ms, held = after.read_snapshot_events(queue, before.last_event(queue))
+    ends = after.read_snapshot_events(queue, before.last_event(queue))
     ran = seen.events.ran if seen.events else ()
-    if seen.is_continuous or not last_ms:
-        return LaterEnds(ids=ran, held=held)
-    is_earlier_stream = last_ms < before.get_first_event_ms(queue)
-    return LaterEnds(
+    if seen.is_continuous or not ends.last_event_ms:
+        return LaterEnds(ids=ran, held=ends.held)
+    return replace(
+        ends,
         ids=ran,
-        held=held,
-        newest_ms=date_snapshot(last_ms, is_earlier_stream=is_earlier_stream),
-        first_event_ms=after.get_first_event_ms(queue) if before.has_marks(queue) else 0,
+        is_earlier_stream=ends.last_event_ms < before.get_first_event_ms(queue),
+        created_ms=ends.created_ms if before.has_marks(queue) else 0,
         restored={*iter_written_jobs(after.iter_marks(queue))},
     )
 

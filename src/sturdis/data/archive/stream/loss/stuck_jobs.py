@@ -14,15 +14,17 @@ from sturdis.data.archive.stream.loss.deletions import (
 )
 from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
 from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
+from sturdis.data.archive.stream.loss.repeat_deletions import iter_written_jobs
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import WriteCommand
-from sturdis.model.bullmq.identity import get_original_id, get_scheduler_prefix
+from sturdis.model.bullmq.identity import get_scheduler_prefix
 from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.requeue_marks import parse_requeue_marks
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_int
 
+_STATE_KEYS = UNFINISHED_KEYS | {b"completed", b"failed"}
 _RELEASED_KEYS = UNFINISHED_KEYS - {b"waiting-children"}
 
 
@@ -88,7 +90,7 @@ def find_new_orphans(
         return lost
     if not _is_tracked(states := load_states(), queue, UNFINISHED_KEYS):
         return lost
-    listed = _list_known_ids(states, queue, UNFINISHED_KEYS)
+    listed = _list_known_ids(states, queue, _STATE_KEYS)
     _unrepaired, undone = _list_undone_ids(queue, before, after)  # these prove no new deletion
     unlisted = [job for job in chain([first], unfinished) if not (job in listed or job in undone)]
     jobs = [*_iter_unfinished_survivors(queue, unlisted, before, after)]
@@ -153,19 +155,22 @@ def subtract_removed_jobs(lost: LostQueue, writes: Sequence[WriteCommand]) -> No
 def subtract_present_jobs(
     lost: LostQueue, lost_ms: int, after: JobInventory, load_states: Callable[[], StateKeys]
 ) -> None:
-    """Remove the jobs that are back after a gap. One that is back without a place stays lost."""
+    """Remove the jobs that are back after a gap. A restored job without a place stays lost."""
     queue = lost.queue
     if lost.stuck_ids:
         _subtract_requeued_jobs(lost, lost_ms, after, load_states())
 
-    def is_missing(job: InventoryJob) -> bool:
-        return lost.is_missing(get_original_id(job.id, job.timestamp), job.timestamp)
-
-    jobs = [job for job in after.jobs(queue) if not job.is_finished and is_missing(job)]
+    restored = [job for job in iter_written_jobs(after.iter_marks(queue)) if lost.is_missing(*job)]
     after.subtract_present_jobs(lost)
-    jobs = [job for job in jobs if not (job.is_scheduled or is_missing(job))]
+    jobs = [
+        job
+        for original, timestamp in restored
+        for name in (original, b"%b-%d" % (original, timestamp))
+        if (job := after.get_job(queue, name)) and job.timestamp == timestamp
+        if not (job.is_finished or job.is_scheduled or lost.is_missing(original, timestamp))
+    ]
     if jobs and _is_tracked(states := load_states(), queue, UNFINISHED_KEYS):
-        listed = _list_known_ids(states, queue, UNFINISHED_KEYS)
+        listed = _list_known_ids(states, queue, _STATE_KEYS)
         for job in (job for job in jobs if job.id not in listed):
             lost.add_by_id(job.id, job.timestamp, is_ordinary=True)
             lost.orphans.add(job.id)
