@@ -141,7 +141,7 @@ def _apply_evidence(period: Period, census: Census, server: PairedServer) -> dic
 
     for queue in ledger.changed_queues:
         proofs.blind_resubscriptions(period, queue)
-        proofs.widen_holes(queue)
+        proofs.widen_holes(period, queue)
         proofs.date_snapshots(period, queue, server)
         reused_ids.undo_changes_of_other_jobs(ledger, queue)
         held_jobs.fill_released_jobs(ledger, queue)

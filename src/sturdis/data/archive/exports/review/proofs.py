@@ -336,12 +336,15 @@ def blind_resubscriptions(period: Period, queue: QueueHistory) -> None:
             hole.is_blind |= hole.reason == "unsubscribed" and hole not in queue.wipes
 
 
-def widen_holes(queue: QueueHistory) -> None:
+def widen_holes(period: Period, queue: QueueHistory) -> None:
     """Record what else each hole can hide, given the other holes and the server's evictions."""
     for hole in queue.holes:
         if hole in queue.wipes:
             hole.may_be_eviction = queue.has_evictions
             hole.may_reuse_ids |= queue.is_blind_after(hole.step)  # in that later hole
+            # Bull's reset may have been a rollback, whose signs a later wipe has removed.
+            if queue.is_bull and hole.step < queue.last_wipe_step:
+                hole.may_reuse_ids |= _may_hide_adds(period, queue, hole)
         else:  # a later wipe removes the evidence of a wipe in this hole
             hole.may_reuse_ids |= hole.is_blind and hole.step < queue.last_wipe_step
 
