@@ -337,7 +337,8 @@ class JournalRecorder:
 
     def _handle_failure(self, error: SturdisError | RefusedError) -> None:
         now = time.monotonic()
-        if isinstance(error, RefusedError) and ErrorReply(str(error)).is_command_unavailable:
+        is_refused = isinstance(error, RefusedError)
+        if is_refused and ErrorReply(str(error)).is_command_unavailable:
             self.refusal = str(error)
         elif self._failing_since is None:
             why = f"{error.what}: {error.why}" if isinstance(error, SturdisError) else str(error)
@@ -354,7 +355,7 @@ class JournalRecorder:
         self.keys.interrupt(is_refused=isinstance(error, RefusedError) and not error.is_temporary)
         self._finish_sync(self._syncs_requested, None)
         pause = min(MAX_RECONNECT_SECONDS, RECONNECT_SECONDS + (now - self._failing_since) / 10)
-        self._pause(segments.HEARTBEAT_SECONDS if self.refusal else pause)
+        self._pause(segments.HEARTBEAT_SECONDS if is_refused and self.refusal else pause)
         self._server = replace(self._server, address=failover.current_address(self._server))
 
     def _follow(self, masters: Masters) -> None:
