@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import export_format
 from sturdis.data.ledger.causes import MAX_OBLITERATE_MS, MIN_DRAINED_JOBS, UNKNOWN, DeletionKind
 from sturdis.data.ledger.queues import QueueHistory
-from sturdis.data.ledger.table import IS_UNFINISHED, NOT_DELETED, Ledger, decode_job, list_job_ids
+from sturdis.data.ledger.table import IS_UNFINISHED, NOT_DELETED, Ledger, decode_job
 from sturdis.model.bullmq.changes import IDENTIFYING_FIELDS, JobChange
+from sturdis.model.bullmq.identity import list_job_ids
 from sturdis.model.bullmq.queues import FINISHED_STATES
 from sturdis.model.bullmq.text import to_bytes
 

@@ -9,8 +9,9 @@ from sturdis.access.bullmq import export_format, rules
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine
 from sturdis.data.ledger import lines
 from sturdis.data.ledger.queues import QueueHistory, RestoreSighting
-from sturdis.data.ledger.table import IS_UNFINISHED, NOT_DELETED, SUPERSEDED, Ledger, list_job_ids
+from sturdis.data.ledger.table import IS_UNFINISHED, NOT_DELETED, SUPERSEDED, Ledger
 from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.identity import list_job_ids
 from sturdis.model.bullmq.text import to_bytes
 
 _SIGHTING_SQL = "seen = ?1, restored = ?1, restored_ms = ?2, unseen_until_ms = ?3, event = ?4"

@@ -6,7 +6,7 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
-from sturdis.model.bullmq.identity import get_original_id, may_be_generated
+from sturdis.model.bullmq.identity import list_job_ids, may_be_generated
 
 Attribution = Literal["own", "none", "unknown"]
 
@@ -43,8 +43,8 @@ class LaterEnds(Struct, frozen=True, kw_only=True):
             return "own"
         if not self.last_event_ms:
             return "own" if job in self.ids else "none"
-        original = get_original_id(job, timestamp)
-        if b"%b-%d" % (original, timestamp) in self.ids:
+        original, renamed = list_job_ids(job, timestamp)
+        if renamed in self.ids:
             return "own"
         if original not in self.ids:
             return "none"

@@ -24,6 +24,7 @@ from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.verdict import Hole, Wipe
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import STARTED_STATES
+from sturdis.model.bullmq.identity import list_job_ids
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
 
@@ -347,12 +348,6 @@ class Ledger:
             for serial, job in jobs
             if job and identity.has_inherited(job.fields, "finishedOn")
         ]
-
-
-def list_job_ids(job: bytes, timestamp: bytes) -> tuple[bytes, bytes]:
-    """Return a job's original ID, and the one that it has if a restore has renamed it."""
-    original_id = job.removesuffix(b"-" + timestamp)
-    return original_id, b"%b-%b" % (original_id, timestamp)
 
 
 def decode_job(content: bytes | None) -> JobLine | None:

@@ -135,9 +135,16 @@ def has_inherited(fields: Mapping[str, str], name: str) -> bool:
     return time.isdecimal() and created.isdecimal() and int(time) < int(created)
 
 
-def get_original_id(job: bytes, timestamp: int) -> bytes:
-    """Return a job's original id, without the `-TIMESTAMP` that a restore may append."""
-    return job.removesuffix(b"-%d" % timestamp)
+def list_job_ids(job: bytes, timestamp: bytes | int) -> tuple[bytes, bytes]:
+    """Return a job's original ID, and the `ID-TIMESTAMP` that a restore may rename it to."""
+    suffix = b"-%d" % timestamp if isinstance(timestamp, int) else b"-" + timestamp
+    original_id = job.removesuffix(suffix)
+    return original_id, original_id + suffix
+
+
+def get_original_id(job: bytes, timestamp: bytes | int) -> bytes:
+    """Return the ID that a job had before any restore renamed it."""
+    return list_job_ids(job, timestamp)[0]
 
 
 def get_scheduler_prefix(job: bytes, fields: Mapping[str, str] | None = None) -> bytes:

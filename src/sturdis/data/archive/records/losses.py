@@ -20,7 +20,7 @@ from sturdis.model import address, commands
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.changes import JobEnd, collect_job_ends, find_finished_jobs
 from sturdis.model.bullmq.events import Event
-from sturdis.model.bullmq.identity import get_original_id, get_scheduler_prefix
+from sturdis.model.bullmq.identity import get_original_id, get_scheduler_prefix, list_job_ids
 from sturdis.model.bullmq.queues import Queue, parse_queue_name
 from sturdis.model.bullmq.text import to_text
 from sturdis.model.closed_losses import ClosedLoss
@@ -156,7 +156,7 @@ class LostQueue(Struct, omit_defaults=True):
         saved = (get_original_id(job, timestamp), timestamp)
         if saved in self.marks.staged:
             return
-        for lost_id in (saved[0], b"%b-%d" % saved):
+        for lost_id in list_job_ids(*saved):
             if self.by_id.get(lost_id) == timestamp:
                 del self.by_id[lost_id]
                 if timestamp in self.by_timestamp:

@@ -34,6 +34,7 @@ from sturdis.data.restore.queues.stream import make_temp_server_factory
 from sturdis.errors import ServerError, suppress_codes
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.identity import list_job_ids
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.queues import export_run
@@ -228,7 +229,7 @@ def _iter_lost_ids(
                         continue
                     if _has_successor(ledger, line, loss.noticed_ms):
                         continue
-                    ids = table.list_job_ids(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
+                    ids = list_job_ids(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
                     yield from ((name, to_text(job)) for job in ids)
                 elif isinstance(line, SchedulerLine):
                     queue = ledger.queues.get(name)

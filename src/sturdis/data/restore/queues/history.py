@@ -689,9 +689,8 @@ class QueueReplayState:
             self._next_jobs.add(to_text(name), fields)
         if not self._losses_by_id:
             return job
-        saved_id = name.removesuffix(b"-" + timestamp)  # strip the suffix added by `--new-ids`
         # The job can have been lost under a new ID, and be restored under its own.
-        ids = (saved_id, saved_id + b"-" + timestamp)
+        ids = identity.list_job_ids(name, timestamp)
         open_losses = [loss for job_id in ids for loss in self._losses_by_id.get(job_id, ())]
         for loss in open_losses:
             if loss.fate == "back":

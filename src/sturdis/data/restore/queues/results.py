@@ -13,6 +13,7 @@ from sturdis.access.bullmq.export_format import JobLine, QueueRecord
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.layout import StreamSegment
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteUnit, parse_units
+from sturdis.model.bullmq.identity import get_original_id
 from sturdis.model.bullmq.text import to_bytes, to_text
 
 ChildKey = tuple[int, bytes]
@@ -62,7 +63,7 @@ class ChildResults:
         processed = [*line.processed]
         timestamp = to_bytes(line.fields["timestamp"])
         key = get_line_queue(line).key(to_bytes(line.id))
-        original_key = key.removesuffix(b"-" + timestamp)
+        original_key = get_original_id(key, timestamp)
         parents = ((original_key, timestamp), (key, b""), (original_key, b""), None)
         for child in line.dependencies:
             links = (((line.db or 0, to_bytes(child)), parent) for parent in parents)
@@ -92,7 +93,7 @@ class ChildResults:
         if job in self._awaited and (b"timestamp" in fields or b"parentKey" in fields):
             key = fields.get(b"parentKey", b"")
             timestamp = self._timestamps.get((job[0], key), b"")
-            parent = (key.removesuffix(b"-" + timestamp) if timestamp else key), timestamp
+            parent = (get_original_id(key, timestamp) if timestamp else key), timestamp
             self._parents[job] = parent
             self._values[job, parent] = None
 

@@ -23,9 +23,9 @@ from sturdis.data.ledger import lines, schedulers
 from sturdis.data.ledger.events import find_holder
 from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.rollbacks import identify_job
-from sturdis.data.ledger.table import IS_EXPECTED, IS_RENAMED_FROM, TERMINAL_STATES, list_job_ids
+from sturdis.data.ledger.table import IS_EXPECTED, IS_RENAMED_FROM, TERMINAL_STATES
 from sturdis.model.bullmq.events import event_sort_key, next_stream_id
-from sturdis.model.bullmq.identity import get_scheduler_prefix
+from sturdis.model.bullmq.identity import get_scheduler_prefix, list_job_ids
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, count_unfinished
 from sturdis.model.bullmq.text import to_bytes, to_text
 

@@ -21,9 +21,9 @@ from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.successors import is_replaced
-from sturdis.data.ledger.table import TERMINAL_STATES, LostLine, decode_job, list_job_ids
+from sturdis.data.ledger.table import TERMINAL_STATES, LostLine, decode_job
 from sturdis.errors import suppress_codes
-from sturdis.model.bullmq.identity import get_scheduler_prefix
+from sturdis.model.bullmq.identity import get_scheduler_prefix, list_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 

@@ -22,6 +22,7 @@ from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.restores import Restore, RestoredJob, enter_restore
 from sturdis.data.ledger.table import SUPERSEDED
 from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.identity import get_original_id
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.requeue_marks import parse_requeue_marks
 from sturdis.model.bullmq.text import to_bytes, to_text
@@ -247,4 +248,4 @@ class _QueueRecords:
 
 
 def _identify(job: bytes, timestamp: bytes) -> tuple[bytes, int]:
-    return job.removesuffix(b"-" + timestamp), as_int(timestamp)
+    return get_original_id(job, timestamp), as_int(timestamp)

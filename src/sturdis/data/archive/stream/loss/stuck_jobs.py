@@ -17,7 +17,7 @@ from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.loss.repeat_deletions import iter_written_jobs
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import WriteCommand
-from sturdis.model.bullmq.identity import get_scheduler_prefix
+from sturdis.model.bullmq.identity import get_scheduler_prefix, list_job_ids
 from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.requeue_marks import parse_requeue_marks
@@ -165,7 +165,7 @@ def subtract_present_jobs(
     jobs = [
         job
         for original, timestamp in restored
-        for name in (original, b"%b-%d" % (original, timestamp))
+        for name in list_job_ids(original, timestamp)
         if (job := after.get_job(queue, name)) and job.timestamp == timestamp
         if not (job.is_finished or job.is_scheduled or lost.is_missing(original, timestamp))
     ]

@@ -28,6 +28,7 @@ from sturdis.data.archive.stream.loss import job_inventory, restored_jobs
 from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
 from sturdis.data.archive.stream.loss.replay import ChainReplay
 from sturdis.errors import ArchiveError
+from sturdis.model.bullmq.identity import list_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 
@@ -56,7 +57,7 @@ class _LiveInventory(JobInventory):
             marks = dict(zip(values[::2], values[1::2], strict=True))
             # A restore may be running. It raises the counter, and writes a job before its marker.
             restored = RestoreMarkers().read(marks.items())
-            ids = (name for job in restored for name in (job[0], b"%b-%d" % job))
+            ids = (name for job in restored for name in list_job_ids(*job))
             self._read_jobs(queue, ids)
             counter, has_meta = execute_pipeline(
                 conn, [("GET", queue.key("id")), ("EXISTS", queue.key("meta"))]
