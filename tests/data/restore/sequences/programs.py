@@ -23,6 +23,7 @@ SECOND_LOSSES = {
     1014: "work flush add settle restore work add settle settle rollback work",
     1015: "settle evict starve work save work rollback work",
     1016: "flush add settle settle rollback work restart settle restore",
+    1017: "flush add settle save settle rollback work restart settle restore",
 }
 """Sequences by seed, in which a second loss erases a restore or gives IDs back to lost jobs."""
 

@@ -18,6 +18,7 @@ BULL = pytest.mark.tier("older-bullmq")
         ("exports", "bullmq", 1008),
         ("exports", "bullmq", 1010),
         ("exports", "bullmq", 1011),
+        ("exports", "bullmq", 1016),
         pytest.param("exports", "bull", 1006, marks=BULL),
         ("stream", "bullmq", 1002),
         ("stream", "bullmq", 1008),

@@ -102,7 +102,9 @@ def prove_empty_restart(period: Period) -> None:
         return
     latest_ms = period.restart.earliest_ms + 2 * rollbacks.UPTIME_ERROR_MS
     for queue in queues:
-        for hole in _list_restart_holes(period, queue):
+        holes = _list_restart_holes(period, queue)
+        # A server that had older events was not the one that started empty.
+        for hole in [hole for hole in holes if hole.reason != "rollback"] or holes:
             # The uptime is too coarse to tell the restart from a trim just before it.
             is_restart = hole.reason != "trimmed" or hole.until_ms > latest_ms
             hole.wipe = "reset"

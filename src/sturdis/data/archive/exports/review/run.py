@@ -313,8 +313,8 @@ def _may_be_back(
     before = exported.before if exported else QueueCounters(marks=0)
     if review.server.get_live_name(name) in restored or loss.reopened != ():
         return True
-    if now is None:
-        return name in marked
+    if now is None:  # one restart can have loaded a snapshot, and the next one nothing
+        return name in marked or period.restart is not None
     if not now.before.has_marks_of(before):
         return True
     if name in loss.quiet or (exported and is_unchanged(exported, later)):
