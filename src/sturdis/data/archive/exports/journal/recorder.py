@@ -619,6 +619,8 @@ class JournalRecorder:
             self._track_young_queues(masters, record)
         for snapshot in census.scan_new_queues(masters, self._follower.queues):
             self._add_queue(masters, snapshot, is_new=True)
+            if snapshot.queue in self._suspect_queues:  # it may have been restored and lost again
+                self.export_wanted.set()
             # A restore can recreate a queue whose loss was acknowledged.
             self._suspect_queues |= {snapshot.queue}
             has_changed = True
