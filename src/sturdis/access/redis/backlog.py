@@ -31,8 +31,8 @@ class BacklogShortfall(NamedTuple):
         effect = "reject writes" if self.policy == "noeviction" else "evict keys"
         return (
             f"Redis would allocate a replication backlog of {human_bytes(self.backlog)} "
-            f"(repl-backlog-size) but has only {human_bytes(max(0, self.free))} free, so it could "
-            f"{effect}"
+            f"(repl-backlog-size) but has only {human_bytes(max(0, self.free))} free. With less "
+            f"than {human_bytes(RESERVE_BYTES)} to spare, it could {effect}"
         )
 
     @property
