@@ -416,7 +416,9 @@ def _iter_caveats(recovery: SearchResult) -> Iterator[str]:
             "Use --json to list all."
         )
     if uncertain_outcomes:
-        yield "Any of these jobs that did run will run again."
+        is_cut = any(outcome.jobs["unknown"] > MAX_ITEMS_SHOWN for outcome in uncertain_outcomes)
+        hint = " To list all their IDs, add --json and read `may_have_run`." if is_cut else ""
+        yield f"Any of these jobs that did run will run again.{hint}"
     if number := sum(outcome.deduplicated for outcome in recovery.outcomes):
         jobs = units.pluralize(number, "deduplicated job")
         yield f"It is unknown whether the application has since added and run {jobs} again."
