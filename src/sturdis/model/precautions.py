@@ -31,8 +31,7 @@ RESTORE_AFTER_MESSAGE = (
 )
 
 RESTORE_BEFORE_RESTART_HINT = (
-    "restore them before you restart your application. Some applications, such as n8n, "
-    "permanently discard work whose jobs are missing at startup"
+    "restore them before you restart your application, which may discard work that has no job"
 )
 RESTORE_FIRST_MESSAGE = f"if jobs are missing and you have a backup, {RESTORE_BEFORE_RESTART_HINT}"
 
