@@ -353,7 +353,7 @@ def resolve_destinations(
 
 
 def _send_test_notification(output: Output, settings: "WatchSettings") -> int:
-    from sturdis.health.watch.run import send_test
+    from sturdis.health.watch.trial_message import send_test
 
     if not (settings.notify or settings.heartbeat):
         raise UsageError(

@@ -6,9 +6,12 @@ from typing import Literal
 from msgspec import Struct
 
 from sturdis.model.auto_restore import MAX_RECENT_AGE_MS
-from sturdis.text.units import pluralize
+from sturdis.model.bullmq.queues import Queue
+from sturdis.text.units import format_list, pluralize
 
 MAX_CLOSED_LOSSES = 20
+
+MAX_QUEUES_SHOWN = 5
 
 RESTART_KINDS = ("restart", "rollback")
 
@@ -59,3 +62,12 @@ def describe_closed_losses(losses: Sequence[ClosedLoss]) -> str:
             jobs = pluralize(sum(counts), "job was", "jobs were")
         clauses.append(f"{jobs if all(counts) else 'the jobs were'} {ending}")
     return ", and ".join(clauses)
+
+
+def describe_restore_pause(losses: Sequence[ClosedLoss], paused: Sequence[Queue]) -> str:
+    """Return why restored losses are not over yet, given the queues that a restore has paused."""
+    if not paused or all(loss.outcome == "acknowledged" for loss in losses):
+        return ""
+    names = format_list([queue.short_name for queue in paused], MAX_QUEUES_SHOWN)
+    queues = f"the queues {names} are" if paused[1:] else f"the queue {names} is"
+    return f"the lost jobs were restored, but {queues} still paused"

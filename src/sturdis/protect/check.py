@@ -31,9 +31,9 @@ from sturdis.health.watch.notices import is_problem, should_alert
 from sturdis.health.watch.observe.event_reader import check_bull_events
 from sturdis.health.watch.page.server import PASSWORD_ENV_VAR, DashboardServer, is_dashboard_at
 from sturdis.health.watch.remote.snapshot import read_snapshot
-from sturdis.health.watch.run import send_test
 from sturdis.health.watch.service import WatchService
 from sturdis.health.watch.state import default_state_dir, not_writable_error
+from sturdis.health.watch.trial_message import send_test
 from sturdis.model import servers
 from sturdis.model.provisional import CONFIRMATION_HINT, PROVISIONAL_REASON
 from sturdis.protect.backup import describe_error

@@ -87,6 +87,13 @@ def test_jobs_that_happen_to_fail_during_a_backlog_are_listed_but_not_retried():
     )
 
 
+def test_failures_after_the_end_of_an_incident_are_not_attributed_to_it():
+    rounds = (FOUND | {"kept": 6, "failed": 6}, FOUND | {"kept": 6}, {"kept": 6})
+    (end,) = collect_resolutions("jobs.name_failing", *rounds, {"kept": 40, "failed": 34}).values()
+    assert "At least 6 of them failed during the incident" in end.note
+    assert (end.end, end.at) == (180, 240)
+
+
 def test_old_failures_do_not_affect_another_resolution():
     quiet = {"kept": 9}
     (end,) = collect_resolutions(

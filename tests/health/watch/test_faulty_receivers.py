@@ -227,7 +227,8 @@ def test_call_in_flight_does_not_delay_the_exit(stand_in):
     stand_in.fault = "trickle"
     script = """
 import sys
-from sturdis.health.watch.run import WatchSettings, send_test
+from sturdis.health.watch.settings import WatchSettings
+from sturdis.health.watch.trial_message import send_test
 settings = WatchSettings(notify=sys.argv[1:])
 for destination in settings.shared_destinations:
     destination.limiter.deadline_seconds = 0.5

@@ -1,6 +1,8 @@
 """Problems that must not look healthy, with a real server and real libraries."""
 
+import json
 import socket
+import threading
 from contextlib import ExitStack
 
 import pytest
@@ -102,6 +104,66 @@ def test_applies_runs_every_to_a_missing_queue(server, tmp_path, has_existed):
     with make_watcher(server, tmp_path, expect=rules) as watcher:
         wait_until(lambda: "jobs.absent" in find_problems(watcher), "the alert")
         assert "the queue does not exist" in watcher.view.findings[0].seen
+
+
+@with_node
+def test_delayed_job_from_before_the_first_check_satisfies_runs_every(server, tmp_path):
+    with start_app(server, tmp_path) as app:
+        app("await queue('mails').add('report', {}, { delay: 36e5, removeOnComplete: true });")
+        server.call("XADD", "bull:mails:events", "MAXLEN", 1, "*", "event", "drained")
+        with make_watcher(server, tmp_path, expect=["mails:runsEvery.report=1d"]) as watcher:
+            watcher.run_check()
+            server.call("DEL", "bull:mails:delayed", "bull:mails:1")
+            server.call("XADD", "bull:mails:events", "*", "event", "completed", "jobId", 1)
+            assert watcher.run_check().activity["bull:mails"].names["report"].completed == 1
+
+
+def test_queue_that_has_always_failed_often_gets_one_alert_and_is_not_green(server, tmp_path):
+    make_idle_queue(server, "mails", 1)
+    for _batch in range(40):
+        run_jobs(server, "mails", 2)
+        run_jobs(server, "mails", 1, end="failed")
+    sent = []
+    for _restart in range(2):
+        with make_watcher(server, tmp_path) as watcher:
+            for _check in range(3):
+                view = watcher.run_check()
+                sent += (notice.kind for notice in view.notices if notice.finding.queue)
+                assert [finding.id for finding in view.unalerted] == ["jobs.failing"]
+    assert sent == ["event"]
+
+
+def run_in_loop(watcher):
+    stop = threading.Event()
+    watcher.run(stop, lambda _view: stop.set())
+    return {finding.id for finding in watcher.view.findings}
+
+
+def test_only_failed_logins_after_the_first_own_login_are_reported(server, tmp_path):
+    def fail_logins():
+        for _attempt in range(5):
+            with socket.create_connection((LOOPBACK, server.port)) as client:
+                client.sendall(b"AUTH nobody wrong\r\n")
+                assert b"WRONGPASS" in client.recv(100)
+
+    fail_logins()
+    with make_watcher(server, tmp_path) as watcher:
+        assert "clients.denied" not in run_in_loop(watcher) | run_in_loop(watcher)
+        wait_until(lambda: fail_logins() or "clients.denied" in run_in_loop(watcher), "the finding")
+
+
+def test_period_without_checks_is_recorded_but_not_sent(server, tmp_path):
+    with make_watcher(server, tmp_path) as watcher:
+        run_in_loop(watcher)
+    path = tmp_path / "state" / "state.json"
+    state = json.loads(path.read_text())
+    path.write_text(json.dumps(state | {"saved_at": state["saved_at"] - 600}))
+    with make_watcher(server, tmp_path) as watcher:
+        run_in_loop(watcher)
+        assert "watch.gap" not in {notice.finding.id for notice in watcher.view.notices}
+        run_in_loop(watcher)
+        (gap,) = (notice for notice in watcher.history.notices() if notice.kind == "event")
+    assert gap.finding.title == "no check was recorded for 10m"
 
 
 def test_ignores_connections_rejected_before_the_first_check(server, tmp_path):

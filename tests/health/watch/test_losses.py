@@ -9,14 +9,20 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from msgspec import structs
 
-from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
+from sturdis.data.archive.status.overview import BackupOverview
+from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
 from sturdis.health.doctor.run import doctor
 from sturdis.health.watch.alerting import auto_restores
 from sturdis.health.watch.alerting.backed_up_losses import repeats_reported_flush
-from sturdis.health.watch.alerting.events import DetectedEvent
-from sturdis.health.watch.alerting.loss_endings import summarize_events
+from sturdis.health.watch.alerting.events import DetectedEvent, throttle_event
+from sturdis.health.watch.alerting.loss_endings import (
+    is_effect_of_loss,
+    iter_repeat_notices,
+    summarize_events,
+)
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify.message import AlertMessage
+from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
@@ -141,13 +147,64 @@ def test_reports_the_end_of_a_flush_everywhere(site, is_restored):
         assert site.run_checks(watcher) == []
     ending = "100 lost jobs were restored" if is_restored else "100 jobs were acknowledged as lost"
     assert message["title"].endswith(ending)
-    assert [event.finding.title for event in summarize_events(watcher.history.notices())] == [
-        ending
-    ]
+    (event,) = summarize_events(watcher.history.notices())
+    assert re.fullmatch(rf"(?i).*flush.* 100 unfinished jobs.* \({ending}\)", event.finding.title)
     assert ending in sturdis("archive", "status", site.url, site.address).stdout
     diagnoses = site.diagnose()
     assert "keys.flushed" not in {finding.id for finding in diagnoses.found}
     assert f"over: {ending}" in str(diagnoses.notes)
+
+
+@in_both_modes
+@pytest.mark.parametrize("checks_before_restore", [1, 2])
+def test_loss_stays_open_until_the_pause_of_its_restore_has_ended(site, checks_before_restore):
+    site.server.call("FLUSHALL")
+    site.plant("mails", 1)
+    site.await_recorded_loss()
+    pause = "the lost jobs were restored, but the queue mails is still paused"
+    with site.open_watcher() as watcher:
+        site.run_checks(watcher, checks_before_restore)
+        options = ("--loss", "all", "--pause", "--bullmq-version", "5", "--yes")
+        assert sturdis("restore", site.address, "--into", site.url, *options).returncode == 0
+        status = ("archive", "status", site.url, site.address)
+        wait_until(lambda: pause in " ".join(sturdis(*status).stdout.split()), "the warning")
+        messages = site.run_checks(watcher, 3)
+        notices = [notice for message in messages for notice in message["notices"]]
+        (notice,) = (notice for notice in notices if notice["id"] == "archive")
+        assert (notice["kind"], notice["title"]) == ("problem", pause)
+        assert json.loads(sturdis(*status, "--json").stdout)["paused_queues"]
+        assert pause in {finding.title for finding in site.diagnose().found}
+
+        run_printed_command(*extract_commands(notice["do"]))
+        messages = site.run_checks(watcher, 3)
+    notices = [other for message in messages for other in message["notices"]]
+    (ending,) = (other for other in notices if other["id"] == "archive")
+    assert (ending["kind"], ending["key"]) == ("resolved", notice["key"])
+    assert ending["recovery"] == "100 lost jobs were restored"
+
+
+def test_missing_scheduler_raises_no_alert_while_its_queue_has_an_open_loss():
+    gone = Diagnosis.create(id="schedulers.gone", severity=Severity.SERIOUS, title="gone")
+    gone = gone.with_queue(Queue("bull", "mails"))
+    for place, is_effect in (("bull:mails", True), ("", True), ("bull:other", False)):
+        loss = structs.replace(gone, losses=(BackedUpLoss("loss", 1, (place,), "flush", 5),))
+        assert is_effect_of_loss(gone, [gone, loss]) == is_effect
+
+
+def test_reports_finished_jobs_that_a_restart_brought_back_once():
+    backup = BackupOverview(repeated_jobs={5_000: 40})
+    round_ = CheckRound(9, 10, Diagnoses("", [], [], backup=backup))
+    (notice,) = iter_repeat_notices(round_, [])
+    assert notice.finding.title == "a restart brought back at least 40 jobs that had ended"
+    assert [*iter_repeat_notices(round_, [notice])] == []
+
+
+def test_every_loss_that_the_backup_has_is_reported_as_an_event():
+    loss = BackedUpLoss("loss", 1, ("",), "flush", 5)
+    finding = Diagnosis.create(id="server.flushed", severity=Severity.CRITICAL, title="flushed")
+    sent = [Notice("event", 1, finding, lost_jobs=5)] * 3
+    assert throttle_event(finding, 2, sent, 5) is None
+    assert throttle_event(structs.replace(finding, losses=(loss,)), 2, sent, 5)
 
 
 @in_both_modes

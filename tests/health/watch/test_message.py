@@ -21,7 +21,7 @@ from sturdis.health.watch.notify.markup import (
     render_markdown,
 )
 from sturdis.health.watch.notify.message import TRUNCATION_NOTE, AlertMessage, Priority
-from sturdis.health.watch.outcomes import OUTCOMES_BY_NOTE
+from sturdis.health.watch.outcomes import LOSS_CLEARED_NOTE, OUTCOMES_BY_NOTE
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import DEFAULT_COMMANDS
@@ -364,7 +364,7 @@ def test_resolution_headline_differs_from_alert_headline():
             message = AlertMessage("s", [end])
             assert ("bad news" in message.body) is (not state)
             assert message.title.endswith(f": {state or f'{name} is no longer reported'} in mails")
-            assert message.title.startswith("[s] Resolved: ") is (not doubt)
+            assert message.title.startswith("[s] Resolved: ") is (doubt in ("", LOSS_CLEARED_NOTE))
 
 
 @pytest.mark.parametrize("kind", ["problem", "risk", "digest"])

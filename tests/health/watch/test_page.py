@@ -7,6 +7,7 @@ import time
 from base64 import b64encode
 from contextlib import ExitStack, closing
 from queue import SimpleQueue
+from random import Random
 from urllib.parse import urlencode, urlsplit
 
 import pytest
@@ -362,20 +363,23 @@ def test_chart_shows_gaps_and_aligns_markers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.pure
-def test_lists_all_queues_with_problems_first():
-    queues = {f"bull:q{number}": IDLE for number in range(1000)}
-    queues["bull:q7"] = IDLE._replace(waiting=9)
-    view = WatchView("target", 60, NOW, findings=[problem("q999")], queues=queues)
+def test_pages_list_each_queue_once_while_the_counts_change():
+    names = [f"bull:q{number}" for number in range(1000)]
+    random = Random(1)  # noqa: S311  test data
 
     def listed(choice):
+        queues = {name: IDLE._replace(waiting=random.randrange(9)) for name in names}
+        queues["bull:q7"] = IDLE._replace(waiting=9)
+        view = WatchView("target", 60, NOW, findings=[problem("q999")], queues=queues)
         return texts(
             parse_page(content.render_dashboard(view, None, NOW, choice)), f"{QUEUE_ROWS}/th"
         )
 
     pages = [listed(PageParams(skip=skip)) for skip in range(0, 1000, QUEUES_PER_PAGE)]
-    assert pages[0][:2] == ["bull:q999", "bull:q7"]
-    assert [name for page in pages for name in page] == listed(None)
-    assert sorted(listed(None)) == sorted(queues)
+    assert [name for page in pages for name in page] == sorted(names)
+    in_file = listed(None)
+    assert in_file[:2] == ["bull:q999", "bull:q7"]
+    assert sorted(in_file) == sorted(names)
     assert listed(PageParams(find="Q123")) == ["bull:q123"]
 
 
@@ -393,11 +397,11 @@ def test_lists_all_queues_with_problems_first():
         (WatchView("t", 60, NOW, findings=[problem("a"), problem("b")]), "2 problems"),
         (
             WatchView("t", 60, NOW, [problem("a"), problem()], frozenset([problem("a")])),
-            "1 problem, and 1 not confirmed by the last check",
+            "1 problem, and 1 that may have ended",
         ),
         (
             WatchView("t", 60, NOW, [problem()], frozenset([problem()])),
-            "1 problem, not confirmed by the last check",
+            "1 problem may have ended, but no fix has been seen yet",
         ),
     ],
 )
@@ -532,9 +536,11 @@ def test_dashboard_command_restores_loss_between_checks(tmp_path):
             server.call("FLUSHALL")
             archives.wait_until_stored(server)
         sturdis("doctor", url_of(server), "--archive", store, "--html", str(file))
-        section = parse_page(file.read_text()).findall(".//section")[-1]
-        assert len(section.findall("details")) == 1
-        run_printed_command(texts(section, "details//code")[0] + " --yes")
+        commands = texts(parse_page(file.read_text()), ".//details//code")
+        (restore,) = (
+            command for command in commands if " --loss " in command and " --into " in command
+        )
+        run_printed_command(f"{restore} --yes")
         assert server.call("LLEN", "bull:mails:wait") == 20
 
 
@@ -567,17 +573,17 @@ def test_dashboard_shows_exports_and_restore_command(tmp_path):
         with make_watcher(server, tmp_path, archive=store) as watcher:
             view = watcher.run_check()
             values = scrape_metrics(watcher)
-        section = parse_page(content.render_dashboard(view, None, view.at, PageParams())).findall(
-            ".//section"
-        )[-1]
+        root = parse_page(content.render_dashboard(view, None, view.at, PageParams()))
+        section = root.find(".//section[@id='backup']")
         rows = dict(zip(texts(section, ".//th"), texts(section, ".//td"), strict=True))
         first, *_, last = (format_utc(exported_ms / 1000) for exported_ms in view.archive.exports)
         assert rows["Exports"].endswith(f"from {first} to {last}")
         assert "Longest gap" in rows
         assert "Restorable" not in rows
-        (accident,) = section.findall("details")
-        assert accident.get("class") == "critical"
-        run_printed_command(texts(accident, ".//code")[0] + " --yes")
+        commands = texts(root, ".//section[@id='problems']//code")
+        (restore,) = (command for command in commands if " --into " in command)
+        assert section.findall("details") == []
+        run_printed_command(f"{restore} --yes")
         assert server.call("LLEN", "bull:mails:wait") == 20
     assert values["sturdis_archive_healthy",] == 0
     assert (

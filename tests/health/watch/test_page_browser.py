@@ -1,5 +1,6 @@
 """The dashboard in a real browser: its first screen, and its updates."""
 
+import re
 import time
 from urllib.parse import urlsplit
 
@@ -150,6 +151,31 @@ def test_update_keeps_the_scroll_position_and_typed_text(chromium, watcher, url)
         assert history.bounding_box()["y"] == pytest.approx(0, abs=2)
         assert table.evaluate("table => table.scrollLeft") == 100
         assert page.evaluate("document.activeElement.value") == "ord"
+
+
+def test_changing_the_period_keeps_a_chart_open_with_a_week_of_history(chromium, watcher, url):
+    view = watcher.view
+    queues = dict([*view.queues.items()][:3])
+    watcher.view = replace(view, queues=queues)
+    for hours in range(7 * 24, 0, -1):
+        watcher.history.record(view.at - hours * HOUR, queues, view.memory)
+    with browser.visit(chromium, url) as tab:
+        chart = tab.page.locator("#history details").last
+        chart.locator("summary").click()
+        tab.page.get_by_role("link", name="Week").click()
+        tab.page.locator("#history a[aria-current]", has_text="Week").wait_for()
+        assert re.search("Mon|Thu", chart.text_content())
+        assert chart.evaluate("row => row.open")
+        assert tab.page.url.endswith("?span=week")
+        assert tab.errors == []
+
+
+def test_page_asks_for_a_new_login_after_a_password_change(chromium, url):
+    with browser.visit(chromium, url) as tab:
+        tab.page.route(url, lambda route: route.fulfill(status=401))
+        update_until(tab, "the password has changed. Reload the page")
+        tab.page.goto(f"{url}jobs")
+        assert tab.page.get_by_role("link", name="dashboard").get_attribute("href") == "/"
 
 
 def test_status_is_unknown_while_checks_or_updates_have_stopped(chromium, watcher):

@@ -3,12 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
+from sturdis.health.doctor.diagnosis import BackedUpLoss
 from sturdis.health.watch.history import HOUR, HistoryDatabase
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.observe.backup import ArchiveView, RestorableLoss
 from sturdis.health.watch.page import content, scales
 from sturdis.health.watch.view import WatchView
+from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.explanation import rank_causes
 from sturdis.model.steps import make_step
+from sturdis.text.iso_times import format_utc
 from tests.health.watch.dashboard import (
     IDLE,
     NOW,
@@ -30,7 +34,7 @@ def test_critical_finding_without_an_alert_is_a_problem():
     assert texts(root, "head/title") == ["1 problem · Sturdis"]
     assert texts(root, ".//summary") == ["critical bull:b: it is stuck no open alert"]
     statuses = [(name, row["Status"]) for name, row in queue_table(root).items()]
-    assert statuses == [("bull:b", "problem no open alert"), ("bull:a", "ok")]
+    assert statuses == [("bull:a", "ok"), ("bull:b", "problem no open alert")]
 
 
 @pytest.mark.parametrize(
@@ -48,6 +52,40 @@ def test_critical_finding_without_an_alert_is_a_problem():
 )
 def test_computes_queue_status(changes, status):
     assert queue_table(render_page(replace(HEALTHY, **changes)))["bull:a"]["Status"] == status
+
+
+def test_problem_that_has_ended_is_not_counted_while_its_alert_stays_open():
+    ended = problem("a")
+    view = replace(HEALTHY, findings=[ended], unconfirmed={ended}, ended={ended: NOW - 26})
+    root = render_page(view)
+    assert texts(root, ".//h1") == ["No problems"]
+    assert "Ended 26s ago: it is stuck" in texts(root, ".//header")[0]
+    assert queue_table(root)["bull:a"]["Status"] == "ok"
+
+
+def test_open_loss_is_listed_once_and_marks_its_queues(tmp_path):
+    losses = (BackedUpLoss("loss", NOW - 60, ("bull:a", ""), "flush", 5),)
+    history = HistoryDatabase(tmp_path / "history.db", 60)
+    flush = replace(problem(), what="FLUSHALL deleted 5 jobs", losses=losses)
+    history.record(NOW, {}, None, [Notice("event", NOW - 60, flush)])
+    row = RestorableLoss(NOW - 60, "flush", "", is_missing=True)
+    archive = ArchiveView("/backup", NOW, accidents=[row])
+    view = replace(HEALTHY, findings=[replace(problem(), losses=losses)], archive=archive)
+    root = render_page(view, history)
+    assert texts(root, ".//details[@class!='queue']/summary") == ["critical it is stuck for 60m"]
+    assert [row["Status"] for row in queue_table(root).values()] == ["lost jobs", "ok"]
+
+
+def test_event_in_a_period_without_checks_is_dated_with_a_range(tmp_path):
+    history = HistoryDatabase(tmp_path / "history.db", 60)
+    history.record(NOW, {}, None, [Notice("event", NOW, problem())])
+    (time,) = texts(render_page(HEALTHY, history), ".//section[@id='events']//summary/small")
+    assert time == f"{format_utc(NOW - HOUR)} to {format_utc(NOW)}"
+
+
+def test_totals_are_zero_if_a_complete_search_finds_no_queue():
+    root = render_page(WatchView("t", 60, NOW, coverage=SearchCoverage()))
+    assert texts(root, ".//section[@id='totals']//dd")[:4] == ["0"] * 4
 
 
 def test_queue_with_doctor_note_is_not_shown_as_ok():

@@ -85,6 +85,25 @@ def test_alerts_on_missing_required_job_while_others_run():
     assert story.quietly(2) == [("resolved", "jobs.absent")]
 
 
+def test_job_whose_name_is_unknown_does_not_satisfy_a_rule():
+    story = Story("mails:runsEvery.digest=3m")
+    story.tally.record.last_completed["digest"] = 0
+    for number in range(5):
+        story.event("completed", str(number))
+        story.round()
+    (notice,) = story.notices
+    assert "before their names could be read" in notice.finding.seen
+
+
+def test_job_of_a_scheduler_satisfies_a_rule_without_its_added_event():
+    story = Story("mails:runsEvery.digest=3m")
+    story.tally.record.last_completed["digest"] = 0
+    for number in range(5):
+        story.schedulers("digest")
+        story.event("completed", f"repeat:digest:{number}")
+        assert story.round() == []
+
+
 def test_lists_each_missing_required_job():
     story = Story("mails:runsEvery.digest=1m", "mails:runsEvery.report=1m")
     story.quietly(3)

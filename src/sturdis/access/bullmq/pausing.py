@@ -1,6 +1,6 @@
 """Pauses and resumes queues, and records who paused them and why."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec import json, structs
 
@@ -46,6 +46,11 @@ def is_paused_by_restore(queue: QueueSnapshot) -> bool:
     if note.by_restore is None:
         return note.why.startswith(RESTORE_REASON_PREFIX)
     return note.by_restore
+
+
+def list_restore_pauses(snapshots: Iterable[QueueSnapshot]) -> list[Queue]:
+    """Return the queues that a restore has paused, and that nobody has resumed."""
+    return [live.queue for live in snapshots if live.is_paused and is_paused_by_restore(live)]
 
 
 def may_be_n8n(conn: RedisConnection, queue: QueueSnapshot) -> bool:

@@ -17,9 +17,11 @@ from sturdis.cli.shared.terminal import colorize, is_terminal, strip_styles
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.outdated import reports, summaries
 from sturdis.data.archive.records import restores
+from sturdis.data.archive.status import after_restores
 from sturdis.data.archive.status.interface import AcknowledgedLosses, Backup, RestorePointInfo
 from sturdis.data.archive.stream.prune import ExpiredObjects
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED, UsageError
+from sturdis.model.bullmq.queues import queue_to_dict
 from sturdis.model.running_command import suggest_archive
 from sturdis.model.target import TargetRequest
 from sturdis.text import units
@@ -43,7 +45,10 @@ def print_status(
     `address` is the backup location as given on the command line.
     """
     with spinner("Comparing the backup with the server" if target else "Reading the backup"):
-        result = backup.status(at_address(target, reads_only=True) if target else None)
+        server = at_address(target, reads_only=True) if target else None
+        result = backup.status(server)
+        if server and not result.faults:
+            result = after_restores.add_paused_queues(result, server)
     if not output.json:
         display_result = replace(
             result, advice=replace(result.advice, store=address or str(backup.store))
@@ -58,6 +63,7 @@ def print_status(
         "stored_until_ms": result.stored_until_ms,
         "open_losses": [loss_screen.loss_to_dict(loss, result.advice) for loss in result.losses],
         "closed_losses": msgspec.to_builtins(result.closed_losses),
+        "paused_queues": [*map(queue_to_dict, result.paused_queues)],
         "flushes": msgspec.to_builtins(result.flushes),
         "stuck": [*map(loss_screen.stuck_job_to_dict, result.stuck)],
     }

@@ -74,6 +74,7 @@ def format_status(backup: Backup, status: BackupStatus, *, has_server: bool) -> 
         outdated_screen.format_summaries(status.outdated),
         *_format_losses(certain_losses, unrestored, status),
         loss_screen.format_stuck_jobs(status.stuck_problems),
+        _format_restore_pause(status),
         *_format_uncertain_losses(
             [loss for loss in status.losses if loss not in certain_losses], status.advice
         ),
@@ -95,11 +96,22 @@ def _format_headline(status: BackupStatus, *, has_server: bool) -> str:
         state += f", {conjunction} Redis has outdated jobs"
     elif status.stuck_problems:
         state += f", {conjunction} some jobs are stuck after a restore"
+    elif status.restore_pause:
+        state += f", {conjunction} a restore has left queues paused"
     elif status.losses:
         state += f", {conjunction} it is unknown whether Redis has lost jobs"
     if status.problems:
         return screen.format_headline(f"The backup {state}", "red")
-    return screen.format_headline(f"The backup {state}", "yellow" if status.losses else "green")
+    needs_attention = status.losses or status.restore_pause
+    return screen.format_headline(f"The backup {state}", "yellow" if needs_attention else "green")
+
+
+def _format_restore_pause(status: BackupStatus) -> str:
+    if not status.restore_pause:
+        return ""
+    step = status.advice.suggest_resuming()
+    fix = f"{step.text}:\n  {step.commands[0]}"
+    return screen.format_problem("warning", "", status.restore_pause, fix=fix)
 
 
 def _format_restore_test(proof: RestoreTestResult | None) -> str:

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.pod_caller import get_caller
+from sturdis.model.steps import Step, make_step
 from sturdis.text.invocation import pod_namespace
 
 if TYPE_CHECKING:
@@ -36,6 +37,12 @@ class BackupCommandBuilder(Struct, frozen=True):
         """Return `sturdis archive TASK TARGET STORE`."""
         target = [self.target] if self.target else []
         return DEFAULT_COMMANDS.sturdis("archive", task, *self.options, *target, self.store)
+
+    def suggest_resuming(self) -> Step:
+        """Return the step that ends the pause of a restore."""
+        target = [self.target] if self.target else []
+        command = DEFAULT_COMMANDS.sturdis("queues", "resume", *target, "--restored", *self.options)
+        return make_step("review the jobs that may have run, and then resume the queues", command)
 
     def suggest_restore_test(self) -> str:
         """Return the fix for a restore test that has failed or is overdue."""

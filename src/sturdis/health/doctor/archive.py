@@ -23,7 +23,7 @@ from sturdis.data.archive.stream import status
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.health.doctor import ended_incidents
-from sturdis.health.doctor.backup_losses import diagnose_losses
+from sturdis.health.doctor.backup_losses import diagnose_losses, diagnose_restore_pause
 from sturdis.health.doctor.catalog import BACKUP_FAULT_TITLE
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.notes import Note
@@ -197,6 +197,8 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
         found = replace(found, found=others).with_findings(
             diagnose_losses(confirmed_losses, result.advice, others)
         )
+    else:
+        found = found.with_findings(*diagnose_restore_pause(result, found.paused_by_restore))
     if outdated := [summary for summary in result.outdated if summary.is_certain]:
         found = found.with_findings(_diagnose_outdated_jobs(outdated[-1], result.advice))
     if result.faults:

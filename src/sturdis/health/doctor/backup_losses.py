@@ -6,8 +6,10 @@ from msgspec.structs import replace
 
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
 from sturdis.data.archive.records.losses import accept_command, build_target_address, loss_command
-from sturdis.data.archive.status.interface import OpenLoss
+from sturdis.data.archive.status.interface import BackupStatus, OpenLoss
 from sturdis.health.doctor.diagnosis import LOSS_TITLE, BackedUpLoss, Diagnosis, format_loss_subject
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.closed_losses import describe_restore_pause
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.precautions import RESTART_PRECAUTION
 from sturdis.model.report import Severity
@@ -50,6 +52,25 @@ def diagnose_losses(
         subjects=tuple(loss.subject for loss in tracked),
     )
     return replace(finding, losses=tracked)
+
+
+def diagnose_restore_pause(status: BackupStatus, paused: Sequence[Queue]) -> Iterator[Diagnosis]:
+    """Yield the finding that keeps a loss open for as long as its restore has queues paused."""
+    # An automatic restore reports its own pauses.
+    held = {queue for record in status.auto_restores for queue in record.held}
+    paused = [queue for queue in paused if queue not in held]
+    if title := describe_restore_pause(status.closed_losses, paused):
+        yield Diagnosis.create(
+            id="archive",
+            severity=Severity.SERIOUS,
+            title=title,
+            summary="the restore added the pause, so that you can check the jobs before they run",
+            impact="No job runs in a paused queue, not even a new one.",
+            steps=status.advice.suggest_resuming(),
+            now=True,
+            variant=LOSS_TITLE,
+            subjects=tuple(map(str, paused)),
+        )
 
 
 def _iter_steps_for_several(

@@ -436,6 +436,7 @@ _WATCH_FINDINGS = {
     "jobs.lost": CatalogEntry(),
     "jobs.name_failing": CatalogEntry(FindingTrait.FAILS_JOBS),
     "jobs.not_restored": CatalogEntry(),
+    "jobs.repeated": CatalogEntry(),
     "jobs.restored": CatalogEntry(),
     "jobs.slow": CatalogEntry(status="slow"),
     "producer.stopped": CatalogEntry(status="no new jobs"),
@@ -447,6 +448,7 @@ _WATCH_FINDINGS = {
     "server.restarted": CatalogEntry(),
     "server.unreachable": CatalogEntry(recovery="Redis is reachable again"),
     "watch.digest": CatalogEntry(),
+    "watch.gap": CatalogEntry(),
     "watch.heartbeat": CatalogEntry(
         FindingTrait.ABOUT_WATCHER, recovery="heartbeat pings have stopped failing"
     ),

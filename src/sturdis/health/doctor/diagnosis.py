@@ -234,6 +234,11 @@ class Diagnosis(Struct, frozen=True):
         return self.with_explanation(self.explanation.drop_unlikely_causes())
 
     @property
+    def is_of_loss(self) -> bool:
+        """Whether the finding is a loss in the backup, or what its restore has left to do."""
+        return bool(self.losses) or self.variant == LOSS_TITLE
+
+    @property
     def queue_label(self) -> str:
         """The queue's display name with prefix and database, or an empty string for no queue."""
         if self.prefix is None:
@@ -334,6 +339,7 @@ class Diagnoses(Struct, frozen=True):
     """Steps to try if jobs are stuck even though no active problem was found."""
     queues: Sequence[Queue] = ()
     """The queues that were read."""
+    paused_by_restore: Sequence[Queue] = ()
     other_errors: Sequence[LoggedError] = ()
     """The most frequent non-Redis errors in the logs."""
     facts: Sequence[tuple[str, str]] = ()

@@ -132,6 +132,7 @@ def merge_diagnoses(
             {node.target: node.coverage or SearchCoverage() for node in nodes}, unreached
         ),
         queues=[queue for node in nodes for queue in node.queues],
+        paused_by_restore=[queue for node in nodes for queue in node.paused_by_restore],
         facts=[fact for node in nodes for fact in node.facts],
         states=_merge_queue_states(state for node in nodes for state in node.states),
         concerns=[concern for node in nodes for concern in node.concerns],

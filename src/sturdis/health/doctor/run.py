@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from sturdis.access.bullmq import pausing
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import connect_resolved, locate
 from sturdis.access.local import data_folder
@@ -136,6 +137,7 @@ def _add_queue_activity(
     return replace(
         result.with_findings(facts=vitals.iter_unusual_facts(activity, affected_queues, failing)),
         queues=[samples.queue for samples in activity.visible_queues],
+        paused_by_restore=pausing.list_restore_pauses(q.after for q in activity.visible_queues),
         states=tuple(vitals.iter_queue_rows(activity)),
         concerns=(*restarts.iter_restart_concerns(activity), *vitals.iter_queue_concerns(activity)),
         doubtful=tuple(vitals.find_possibly_stuck_queues(activity)),

@@ -13,12 +13,19 @@ from sturdis.health.doctor.catalog import (
     has_trait,
     is_verified_setting,
 )
-from sturdis.health.doctor.diagnosis import RISK_IDS, SEVERITY_ORDER, BackedUpLoss, Diagnosis
+from sturdis.health.doctor.diagnosis import (
+    LOSS_TITLE,
+    RISK_IDS,
+    SEVERITY_ORDER,
+    BackedUpLoss,
+    Diagnosis,
+)
 from sturdis.health.watch.legacy import LEGACY_OUTCOMES_BY_NOTE
 from sturdis.health.watch.outcomes import (
     OUTCOME_FAILED_JOBS_REMAIN,
     OUTCOME_IN_BACKOFF,
     OUTCOME_JOBS_REMOVED,
+    OUTCOME_LOSS_CLEARED,
     OUTCOME_PARTLY_RESOLVED,
     OUTCOME_POSSIBLE_LOSS,
     OUTCOME_RESOLVED,
@@ -62,6 +69,7 @@ _SYMPTOMS = {
 
 _OUTCOME_LABELS = {
     OUTCOME_RESOLVED: "Resolved",
+    OUTCOME_LOSS_CLEARED: "Resolved",
     OUTCOME_POSSIBLE_LOSS: "Resolved, but jobs may be lost",
     OUTCOME_FAILED_JOBS_REMAIN: "Resolved, but failed jobs remain",
     OUTCOME_JOBS_REMOVED: "Resolved, but jobs were removed",
@@ -98,6 +106,13 @@ class Notice(Struct, frozen=True):
     """The ID of the notice that describes this one in the message's text, if any."""
     details_command: str = ""
     """The command that shows the finding in full."""
+    ended_at: float = 0.0
+    """When a resolved finding was first seen to be gone, if that is known."""
+
+    @property
+    def end(self) -> float:
+        """When the finding ended. Its alert may have stayed open for longer."""
+        return self.ended_at or self.at
 
     @property
     def resolution_headline(self) -> str:
@@ -212,7 +227,8 @@ def get_finding_key(finding: Diagnosis) -> str:
     For a queue the key omits the node, since a queue may move to another master.
     """
     # Backup findings share one ID, and an unrestored loss must not mask a stopped backup.
-    variant = finding.what if finding.id == "archive" else finding.kind
+    title = LOSS_TITLE if finding.variant == LOSS_TITLE else finding.what
+    variant = title if finding.id == "archive" else finding.kind
     return "\n".join((finding.id, finding.queue_label or finding.node, variant))
 
 

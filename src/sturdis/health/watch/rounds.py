@@ -38,6 +38,14 @@ ESTIMATED_CHECK_IDS = frozenset({"keys.expiry"})
 """Checks that extrapolate from random keys. On a healthy server they can be inconclusive."""
 
 
+OVERDUE_GRACE_SECONDS = 120
+
+
+def is_check_overdue(age: float, every: float) -> bool:
+    """Return whether checks have stopped, if the last one was `age` seconds ago."""
+    return age > 2 * every + OVERDUE_GRACE_SECONDS
+
+
 def has_sampled_lists(counts: Mapping[str, int]) -> bool:
     """Return whether a queue with these job counts is too long for a routine check to read."""
     states = ("waiting", "paused", "active")

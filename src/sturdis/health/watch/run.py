@@ -10,12 +10,18 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from sturdis.access.deadline import start_call
 from sturdis.access.redis.bounded import BoundedSocket
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.stores import fail_fast
 from sturdis.data.archive.stores.keys import suggest_key_options
-from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, UsageError
+from sturdis.errors import (
+    AccessError,
+    FormatError,
+    OutputError,
+    SpecError,
+    SturdisError,
+    UsageError,
+)
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, apply_ignore_rules
 from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.run import doctor
@@ -63,7 +69,6 @@ from sturdis.health.watch.view import WatchView
 from sturdis.model import ignore
 from sturdis.model.bullmq import expectations
 from sturdis.model.facts import Unavailable
-from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 from sturdis.text.logs import Logger
@@ -82,8 +87,6 @@ LOSS_DEDUP_CHECKS = 10
 # Minimum rounds before the next full key scan, after a completed scan and after a timeout.
 FULL_SCAN_COOLDOWN_ROUNDS = 30
 TIMEOUT_COOLDOWN_ROUNDS = 360
-
-TEST_SUMMARY = "this notification was sent with the --test option, and no server was checked"
 
 ARCHIVE_CACHE_SECONDS = 600
 """How long to cache the backup summary. Any new notice invalidates the cache."""
@@ -165,10 +168,11 @@ class Watcher(AbstractContextManager["Watcher"]):
             warn=warn,
             is_copy=lambda: bool(settings.backup_process and settings.backup_process.refusal),
         )
-        self._critical_findings: list[Diagnosis] = []
-        """Critical `doctor` findings, before the alert rules are applied."""
+        self._doctor_problems: list[Diagnosis] = []
+        """The problems that `doctor` found, before the alert rules are applied."""
         self._stop: threading.Event | None = None
         """Only set while checks run in a loop."""
+        self._has_logged_in = False
         self._backup_fault_since: float | None = None
         self._is_state_in_backup = bool(
             remote and settings.archive and remote.storage.is_at(settings.archive)
@@ -234,6 +238,9 @@ class Watcher(AbstractContextManager["Watcher"]):
         memory = get_memory_reading(round_)
         all_events, notices = self._evaluate_round(round_)
         notices += self._update_digest(round_, queue_stats)
+        if self._stop:
+            gaps = outages.diagnose_unchecked_period(state.saved_at, round_.began, self._interval)
+            all_events += (Notice("event", round_.at, gap) for gap in gaps)
         state.saved_at = round_.at
         self._plan_full_check(round_)
         queued = self._dispatcher.enqueue(
@@ -257,6 +264,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             round_.at,
             findings=[entry.finding for entry in tracked],
             unconfirmed=frozenset(old.finding for old in tracked if not old.consecutive_rounds),
+            ended={old.finding: old.ended_at for old in tracked if old.ended_at},
             unseen=[
                 unavailable.reason
                 for unavailable in apply_ignore_rules(round_.diagnoses, self._ignore_rules).unseen
@@ -275,7 +283,9 @@ class Watcher(AbstractContextManager["Watcher"]):
             deployment=self._settings.deployment,
             silenced_until=self._dispatcher.silenced_until,
             unusual=self._get_digest_findings(),
-            unalerted=self._find_unalerted(round_, [entry.finding for entry in tracked]),
+            unalerted=self._find_unalerted(
+                round_, [entry.finding for entry in tracked if not entry.ended_at]
+            ),
             expected_commands=self._estimate_command_count(round_, commands),
         )
         is_protected = not self._settings.backup_process or protection.is_backup_healthy(tracked)
@@ -289,6 +299,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         is_full_scan = self._observer.start_round(self._state.findings.values())
         self._routine.checks_all_keys = self._state.checks_all_keys
         self._routine.backup_outage = self._backup_outage
+        if self._stop and not self._has_logged_in:
+            self._routine.logged_in_at = started_at
         try:
             with self._routine.collect_samples(is_survey=is_full_scan) as masters:
                 diagnoses = doctor(
@@ -302,6 +314,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             if self.view.at is None and isinstance(error, UsageError | SpecError | FormatError):
                 raise
             self._require_turn()
+            self._has_logged_in &= not isinstance(error, AccessError)
             unavailable = Unavailable("nothing could be checked without the server")
             finding = outages.diagnose_unreachable(
                 error, has_answered=bool(self._state.baseline.nodes)
@@ -310,13 +323,14 @@ class Watcher(AbstractContextManager["Watcher"]):
                 started_at, time.time(), Diagnoses(self._target.name, [finding], [unavailable])
             )
         self._require_turn()
+        self._has_logged_in = True
         self._target = self._target.resolve_username()
         round_ = counters.expire_counter_findings(
             CheckRound(started_at, time.time(), diagnoses, masters), self._state.rises
         )
         round_ = self._observer.evaluate(round_, self._target.commands, self._is_ignored)
-        self._critical_findings = safety_net.collect_critical_findings(
-            round_, self._critical_findings, diagnoses.found
+        self._doctor_problems = safety_net.collect_problems(
+            round_, self._doctor_problems, diagnoses.found
         )
         return round_
 
@@ -401,6 +415,8 @@ class Watcher(AbstractContextManager["Watcher"]):
                 _log_not_sent(finding, "the stored state may show that it was already reported")
             elif events.is_covered_by_event(finding, state.events):
                 _log_not_sent(finding, "its event was already reported")
+            elif loss_endings.is_effect_of_loss(finding, detected):
+                _log_not_sent(finding, "the restore of an open loss ends it")
             else:
                 current.append(outages.add_last_job_counts(finding, state.baseline))
         tracked = state.findings.items()
@@ -426,9 +442,10 @@ class Watcher(AbstractContextManager["Watcher"]):
         return all_events, self._add_loss_endings(notices, round_)
 
     def _add_loss_endings(self, notices: list[Notice], round_: CheckRound) -> list[Notice]:
-        if round_.diagnoses.backup is None:
-            return notices
         state = self._state
+        is_paused = loss_endings.is_awaiting_resume(state.findings.values())
+        if round_.diagnoses.backup is None or is_paused:
+            return notices
         known = [*round_.closed_losses] if state.closed_losses is None else state.closed_losses
         state.closed_losses = [*dict.fromkeys((*known, *round_.closed_losses))][-MAX_STORED_EVENTS:]
         notices = loss_endings.add_loss_endings(notices, round_, known)
@@ -463,13 +480,16 @@ class Watcher(AbstractContextManager["Watcher"]):
             notice = events.throttle_event(event, round_.at, state.events, change.jobs)
             all_events.append(notice or Notice("event", round_.at, event))
             notices += [notice] if notice else []
-        for notice in auto_restores.iter_unsent_notices(
-            () if state.is_partial else auto_restores.select_current_records(round_),
+        restores = auto_restores.iter_unsent_notices(
+            auto_restores.select_current_records(round_),
             state.events,
             round_.at,
             self._target.commands,
             restore_steps=next((finding.steps for finding in current if finding.losses), ()),
-        ):
+        )
+        repeats = loss_endings.iter_repeat_notices(round_, state.events)
+        rates = safety_net.report_usual_failure_rates(round_, state.reported_failure_rates)
+        for notice in () if state.is_partial else (*restores, *repeats, *rates):
             if not self._is_ignored(notice.finding):
                 all_events.append(notice)
                 notices.append(notice)
@@ -515,8 +535,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         return [] if self._ignore_rules.should_ignore((digest.DIGEST_ID,), "", None) else notices
 
     def _find_unalerted(self, round_: CheckRound, alerts: Sequence[Diagnosis]) -> list[Diagnosis]:
-        critical = (*self._critical_findings, *round_.suspected) if round_.masters else ()
-        unignored = (finding for finding in critical if not self._is_ignored(finding))
+        problems = (*self._doctor_problems, *round_.suspected) if round_.masters else ()
+        unignored = (finding for finding in problems if not self._is_ignored(finding))
         return safety_net.exclude_alerted(unignored, alerts)
 
     def _estimate_command_count(self, round_: CheckRound, commands: int) -> int:
@@ -579,32 +599,6 @@ class Watcher(AbstractContextManager["Watcher"]):
             previous = None if has_news else archive
             archive = backup.summarize_backup(advice, self._target.key_files, round_.at, previous)
         return backup.apply_check(archive, round_.diagnoses, self._target.key_files)
-
-
-def send_test(settings: WatchSettings, target: str, summary: str = TEST_SUMMARY) -> dict[str, str]:
-    """Send a test message to each destination and ping the heartbeat URL.
-
-    Return a mapping of destination names to errors, with an empty string for success.
-
-    Raises:
-        UsageError: A URL is invalid (`usage`).
-    """
-    finding = Diagnosis.create(
-        id="test",
-        severity=Severity.MINOR,
-        title="alerts from Sturdis will arrive here",
-        summary=summary,
-    )
-    message = settings.deployment.build_message(target, [Notice("test", time.time(), finding)])
-    destinations = settings.shared_destinations
-    heartbeat = settings.shared_heartbeat
-    calls = {
-        destination.name: start_call(partial(destination.send, message))
-        for destination in destinations
-    }
-    if heartbeat:
-        calls["heartbeat"] = start_call(heartbeat.send_heartbeat)
-    return {name: str(call.result()) for name, call in calls.items()}
 
 
 def _log_not_sent(finding: Diagnosis, reason: str) -> None:

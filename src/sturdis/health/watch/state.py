@@ -59,6 +59,8 @@ class WatchState(Struct):
     """The backup location whose first restore test `protect` has announced."""
     closed_losses: list[str] | None = None
     """The subjects of the losses that are known to have ended. None until the backup is read."""
+    reported_failure_rates: set[str] = set()
+    """The queues whose high failure rate was reported when it was learned as usual."""
 
 
 def default_state_dir(target: str) -> Path:

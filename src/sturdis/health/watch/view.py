@@ -54,6 +54,8 @@ class WatchView(Struct, frozen=True):
     unusual: Sequence[Diagnosis] = ()
     """Entries for the next digest."""
     unalerted: Sequence[Diagnosis] = ()
-    """Critical `doctor` findings from the last check that did not raise an alert."""
+    """Problems that `doctor` would report now, but that have not raised an alert."""
+    ended: Mapping[Diagnosis, float] = {}
+    """The open findings that a check has ruled out, with the time of that check."""
     expected_commands: int = 0
     """The estimated average number of commands per check, or 0 until the server responds."""

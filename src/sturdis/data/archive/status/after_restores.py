@@ -5,9 +5,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq import pausing, scripts, search
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
+from sturdis.access.redis.client import RefusedError
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.outdated import checking, reports, summaries
 from sturdis.data.archive.ownership import records
@@ -53,6 +54,16 @@ def add_restore_history(
         )
         note = f"a restore left {jobs} stuck. To check whether that is fixed, pass the server"
         return replace(status, notes=[*status.notes, note])
+    return status
+
+
+def add_paused_queues(status: BackupStatus, server: ConnectedServer) -> BackupStatus:
+    """Search the server for the pauses of a restore, if the backup has had a loss."""
+    if not status.closed_losses:
+        return status
+    with suppress(RefusedError), server.link() as conn:
+        paused = pausing.list_restore_pauses(search.quick_search(conn).queues)
+        return replace(status, paused_queues=paused)
     return status
 
 

@@ -26,7 +26,12 @@ from sturdis.data.archive.stream.prune import ExpiredObjects
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.expectations import DRAIN_OPERATIONS
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.closed_losses import ClosedLoss, FlushCoverage, describe_closed_losses
+from sturdis.model.closed_losses import (
+    ClosedLoss,
+    FlushCoverage,
+    describe_closed_losses,
+    describe_restore_pause,
+)
 from sturdis.model.commands import shell_command
 
 BackupKind = Literal["stream", "exports"]
@@ -145,6 +150,8 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     """When the backup process last wrote to the backup. Only set in export mode."""
     closed_losses: Sequence[ClosedLoss] = ()
     """The latest losses that were restored or acknowledged."""
+    paused_queues: Sequence[Queue] = ()
+    """The queues that a restore has left paused. See `after_restores.add_paused_queues`."""
     flushes: FlushCoverage = FlushCoverage()
     comparison_error: str = ""
     """The entry in `notes` that says why losses after the backup's last write are unknown."""
@@ -158,7 +165,13 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
             auto_restore=self.auto_restore,
             fault_codes=tuple(fault.code for fault in self.faults),
             closed_losses=tuple(self.closed_losses),
+            repeated_jobs={item.time_ms: item.repeated for item in self.outdated if item.repeated},
         )
+
+    @property
+    def restore_pause(self) -> str:
+        """Why the losses that were restored are not over yet, or an empty string."""
+        return describe_restore_pause(self.closed_losses, self.paused_queues)
 
     @property
     def problems(self) -> list[str]:

@@ -1,5 +1,7 @@
 """The part of a backup's status that `doctor` passes on to the dashboard."""
 
+from collections.abc import Mapping
+
 from msgspec import Struct
 
 from sturdis.data.archive.layout import RestoreTestResult
@@ -18,3 +20,5 @@ class BackupOverview(Struct, frozen=True, kw_only=True):
     """Whether the backup process has `--auto-restore`, or None if unknown."""
     fault_codes: tuple[str, ...] = ()
     closed_losses: tuple[ClosedLoss, ...] = ()
+    repeated_jobs: Mapping[int, int] = {}
+    """By the time of each restart, how many finished or removed jobs it has brought back."""

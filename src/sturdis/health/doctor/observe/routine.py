@@ -69,6 +69,8 @@ class DoctorSession:
         """Whether the next run checks all keys, time permitting, instead of a sample."""
         self.backup_outage = ""
         """If set, the next run reports the backup as unavailable instead of waiting for it."""
+        self.logged_in_at = 0.0
+        """Since when the caller has had access. Earlier failed logins may have been its own."""
         self.known = KnownQueues(1000 * OVERDUE_SECONDS) if repeats else None
         self.samples: list[ServerActivity] = []
         self._error_texts = error_texts

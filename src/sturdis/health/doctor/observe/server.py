@@ -190,7 +190,7 @@ def _sample_activity(
         if isinstance(search, Unavailable) or isinstance(queues, Unavailable)
         else observe_queues.describe_skipped(search.databases, queues, coverage),
         coverage=coverage,
-        denials=() if isinstance(after, Unavailable) else _read_acl_denials(conn, after),
+        denials=() if isinstance(after, Unavailable) else _read_acl_denials(conn, after, routine),
         flushes=_count_flushes(before if isinstance(after, Unavailable) else after),
         skipped_at_start=_read_aof_replay_denials(conn, before),
         denied_to_default=_find_default_user_denials(conn, before, queues),
@@ -291,7 +291,9 @@ def read_counters(conn: RedisConnection) -> Mapping[str, str] | Unavailable:
 MAX_ACL_LOG_ENTRIES = 32
 
 
-def _read_acl_denials(conn: RedisConnection, info: Mapping[str, str]) -> tuple[AclDenial, ...]:
+def _read_acl_denials(
+    conn: RedisConnection, info: Mapping[str, str], routine: DoctorSession
+) -> tuple[AclDenial, ...]:
     if not any(infos.get_error_count(info, word) for word in ("WRONGPASS", "NOPERM", "ERR")):
         return ()  # within a script, a denial counts as ERR
     log, users = conn.call_all([("ACL", "LOG", MAX_ACL_LOG_ENTRIES), ("ACL", "USERS")])
@@ -301,11 +303,14 @@ def _read_acl_denials(conn: RedisConnection, info: Mapping[str, str]) -> tuple[A
     app_entries = (
         entry for entry in entries if own_name not in " ".join(infos.decode_strings(entry))
     )
-    return tuple(
+    denials = (
         _parse_denial(entry, infos.decode_strings(users))
         for entry in app_entries
         if isinstance(entry, tuple)
     )
+    # A connection has no name until it has logged in, so only the time can tell whose it was.
+    max_age = int(time.time() - routine.logged_in_at)
+    return tuple(denial for denial in denials if denial.reason != "auth" or denial.age < max_age)
 
 
 AOF_CLIENT_PREFIX = "id=18446744073709551615 "

@@ -536,20 +536,21 @@ def compute_failure_stats(queue: QueueSamples) -> FailureStats | None:
 FIX_CAUSE_ADVICE = "find and correct the cause of the error"
 
 
+def is_serious_rate(failed: float, finished: float, age: float) -> bool:
+    """Return whether so many failures are a problem, if the last one was `age` seconds ago."""
+    is_frequent = 100 * failed >= SERIOUS_FAILURE_PERCENT * finished
+    return is_frequent and failed >= MIN_SERIOUS_FAILURES and age < HOUR
+
+
 def _diagnose_failure_rate(
     queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     stats = compute_failure_stats(queue)
     if stats is None:
         return
-    percent = 100 * stats.failed / stats.finished
     is_over = has_stopped_failing(queue, stats)
-    is_critical = percent >= CRITICAL_FAILURE_PERCENT
-    is_serious = (
-        percent >= SERIOUS_FAILURE_PERCENT
-        and stats.failed >= MIN_SERIOUS_FAILURES
-        and stats.last < HOUR
-    )
+    is_critical = 100 * stats.failed >= CRITICAL_FAILURE_PERCENT * stats.finished
+    is_serious = is_serious_rate(stats.failed, stats.finished, stats.last)
     # `watch` compares lower failure rates with the queue's baseline instead.
     if not (is_critical or (is_serious and not is_over and not activity.repeats)):
         return

@@ -427,8 +427,10 @@ def throttle_event(
 ) -> Notice | None:
     """Return an event's notice, or None if too many similar ones were sent in the last hour.
 
-    A loss that is more than twice as large as the earlier ones is always reported.
+    A loss that the backup has, or that is over twice as large as the others, is always reported.
     """
+    if event.losses:
+        return Notice(kind="event", at=at, finding=event, lost_jobs=lost_jobs)
     earlier_losses = [
         earlier.lost_jobs
         for earlier in sent

@@ -1,6 +1,6 @@
 """Reports the end of a loss once, with the backup's count, and applies it to earlier events."""
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -12,6 +12,8 @@ from sturdis.health.watch.alerting.auto_restores import (
     NOT_RESTORED_ID,
     RESTORED_ID,
 )
+from sturdis.health.watch.alerting.rules import SCHEDULER_GONE_ID
+from sturdis.health.watch.alerting.tracking import TrackedFinding
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.outcomes import (
     LOSS_CLEARED_NOTE,
@@ -21,8 +23,49 @@ from sturdis.health.watch.outcomes import (
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.closed_losses import RESTART_KINDS, ClosedLoss, describe_closed_losses
 from sturdis.model.report import Severity
+from sturdis.text.iso_times import format_utc
+from sturdis.text.units import pluralize
+
+REPEATED_ID = "jobs.repeated"
 
 RESTART_EVENT_IDS = (*events.SERVER_CHANGE_IDS, RESTORED_ID, NOT_RESTORED_ID)
+
+
+def is_awaiting_resume(tracked: Iterable[TrackedFinding]) -> bool:
+    """Return whether a restore's pause keeps the losses that have ended from being reported."""
+    findings = (entry.finding for entry in tracked if entry.is_open)
+    return any(finding.is_of_loss and not finding.losses for finding in findings)
+
+
+def is_effect_of_loss(finding: Diagnosis, findings: Iterable[Diagnosis]) -> bool:
+    """Return whether a finding ends with the restore of an open loss, and needs no other advice."""
+    return finding.id == SCHEDULER_GONE_ID and any(
+        finding.queue_label in loss.places or "" in loss.places
+        for other in findings
+        for loss in other.losses
+    )
+
+
+def iter_repeat_notices(round_: CheckRound, sent: Sequence[Notice]) -> Iterator[Notice]:
+    """Yield a notice for each recent restart that has brought finished jobs back, once."""
+    sent_times = {notice.finding.since for notice in sent if notice.finding.id == REPEATED_ID}
+    backup = round_.diagnoses.backup
+    # The notice of an automatic restore already says so.
+    if not backup or any(record.is_older for record in round_.diagnoses.auto_restores[-1:]):
+        return
+    for time_ms, jobs in backup.repeated_jobs.items():
+        since = time_ms / 1000
+        if since not in sent_times and round_.at - since <= MAX_AGE_SECONDS:
+            finding = Diagnosis.create(
+                id=REPEATED_ID,
+                severity=Severity.SERIOUS,
+                title=f"a restart brought back at least {pluralize(jobs, 'job')} that had ended",
+                summary="Redis loaded an older snapshot, so these jobs run again or have already",
+                steps="check whether running them twice has done harm. To prevent this, turn on "
+                "the append-only file",
+                since=since,
+            )
+            yield Notice("event", round_.at, finding)
 
 
 def add_loss_endings(
@@ -33,7 +76,7 @@ def add_loss_endings(
     new = [loss for subject, loss in closed.items() if subject not in known]
     ended = exclude_auto_restored(new, round_.diagnoses.auto_restores)
     resolution = next(
-        (item for item in due if item.kind == "resolved" and item.finding.losses), None
+        (item for item in due if item.kind == "resolved" and item.finding.is_of_loss), None
     )
     if resolution:
         reported = (closed.get(loss.subject) for loss in resolution.finding.losses)
@@ -96,10 +139,10 @@ def _is_same_restart(earlier: Diagnosis, restore: Diagnosis) -> bool:
 def _apply_ending(event: Notice, ending: Notice) -> Notice:
     if event.is_over or not _is_ended_by(event, ending.finding.losses):
         return event
-    finding = event.finding.revise(
-        summary=f"the original alert was: {event.finding.title}", impact="", steps=(), listing=()
-    )
-    title = ending.recovery or "the backup no longer lists any lost jobs"
+    summary = f"the loss was found to be over at {format_utc(ending.at)} UTC"
+    finding = event.finding.revise(summary=summary, impact="", steps=(), listing=())
+    outcome = ending.recovery or "the backup no longer lists any lost jobs"
+    title = f"{event.finding.title} ({outcome})"
     return replace(
         event, finding=replace(finding, what=title, severity=Severity.MINOR, is_over=True)
     )

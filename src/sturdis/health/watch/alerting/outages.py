@@ -1,17 +1,21 @@
 """Builds alerts for server outages that affect all queues."""
 
+from collections.abc import Iterator
+
 from sturdis.errors import AccessError, SturdisError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.alerting.events import CounterBaseline
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.alerting.visibility import COMMAND_REJECTION_IDS
-from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
+from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID, is_check_overdue
 from sturdis.model.report import Severity
 from sturdis.model.steps import collect_steps, keep_together
 from sturdis.text.redaction import redact_passwords
-from sturdis.text.units import format_list, pluralize
+from sturdis.text.units import format_duration, format_list, pluralize
 
 DENIED_VARIANT = "denied"
+
+UNCHECKED_PERIOD_ID = "watch.gap"
 
 SERVER_WIDE_FINDING_IDS = COMMAND_REJECTION_IDS | {UNREACHABLE_FINDING_ID, "memory.used"}
 
@@ -36,6 +40,19 @@ def diagnose_unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosi
         steps=steps,
         variant=DENIED_VARIANT if isinstance(error, AccessError) else "",
     )
+
+
+def diagnose_unchecked_period(last_check: float, now: float, every: float) -> Iterator[Diagnosis]:
+    """Yield the event for a period without checks, during which other events have no exact time."""
+    if last_check and is_check_overdue(now - last_check, every):
+        yield Diagnosis.create(
+            id=UNCHECKED_PERIOD_ID,
+            severity=Severity.MINOR,
+            title=f"no check was recorded for {format_duration(now - last_check)}",
+            summary="the watcher was not running, or had not saved its state",
+            impact="A problem that began and ended in this period raised no alert.",
+            since=last_check,
+        )
 
 
 def add_last_job_counts(finding: Diagnosis, baseline: CounterBaseline) -> Diagnosis:

@@ -47,10 +47,16 @@ class IncidentCounts(Struct, frozen=True):
     """Names of the affected jobs. Empty if the incident is not limited to specific names."""
     affected: tuple[AffectedJobs, ...] = ()
     """The jobs that failed because of the problem."""
+    failed_later: int = 0
+    """How many of `failed` came after the end of a failure incident, before it was resolved."""
 
 
 def update_incident_counts(
-    counts: IncidentCounts | None, finding: Diagnosis, round_: CheckRound
+    counts: IncidentCounts | None,
+    finding: Diagnosis,
+    round_: CheckRound,
+    *,
+    has_ended: bool = False,
 ) -> IncidentCounts | None:
     """Add a check's job outcomes to the counts. Return None until the queue has been read."""
     queue = round_.queues.get(finding.queue_label)
@@ -72,8 +78,10 @@ def update_incident_counts(
         round_.affected.get(finding.queue_label, ()) if finding.id in FAILURE_FINDING_IDS else ()
     )
     affected = {(jobs.name, jobs.since): jobs for jobs in (*counts.affected, *latest_affected)}
+    are_unrelated = has_ended and finding.id in FAILURE_FINDING_IDS
     return replace(
         counts,
+        failed_later=counts.failed_later + recent.failed if are_unrelated else 0,
         most_kept=max(counts.most_kept, stored_failures),
         completed=counts.completed + recent.completed,
         failed=counts.failed + recent.failed,
@@ -97,7 +105,8 @@ def add_incident_summary(
     sentences = []
     outcome = ""
     retry: Steps = ()
-    unretried = max(failed - counts.retried, stored_failures - counts.kept_before, 0)
+    unretried = max(failed - counts.retried, stored_failures - counts.kept_before)
+    unretried = max(unretried - counts.failed_later, 0)
     period = _select_incident_period(counts, finding, round_.at)
     affected = [replace(jobs, until=jobs.until or round_.at) for jobs in counts.affected]
     if queue and stored_failures and unretried:

@@ -15,7 +15,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis, rank_diagnoses
 from sturdis.health.doctor.facts import QueueSample, QueueSamples
 from sturdis.health.doctor.history import DAY, HOUR
 from sturdis.health.doctor.rules import queue_rules
-from sturdis.health.watch.activity import QueueActivity
+from sturdis.health.watch.activity import UNNAMED, QueueActivity
 from sturdis.health.watch.alerting import delayed, failing, safety_net, waiting
 from sturdis.health.watch.alerting.queue_context import (
     MAX_NAMES_SHOWN,
@@ -100,11 +100,10 @@ def apply_alert_rules(
         by_queue[name] = [finding.with_queue(samples.queue) for finding in alerts]
         unusual += [finding.with_queue(samples.queue) for finding in context.unusual]
         affected[name] = context.affected
-        if not samples.is_examined:
-            suspected += (
-                finding.with_queue(samples.queue)
-                for finding in safety_net.diagnose_from_counts(context)
-            )
+        suspected += (
+            finding.with_queue(samples.queue)
+            for finding in safety_net.diagnose_from_counts(context)
+        )
         lapsed.update((symptom, name) for symptom in context.lapsed)
         certain.update((symptom, name) for symptom in context.certain)
 
@@ -254,10 +253,21 @@ def _add_missed_runs(findings: list[Diagnosis], context: QueueContext) -> list[D
             context, name, interval
         )
         if finding:
-            findings.append(
-                queue_rules.add_spelling_hint(finding, normalize_job_name(name), job_names)
-            )
+            finding = queue_rules.add_spelling_hint(finding, normalize_job_name(name), job_names)
+            findings.append(_add_unnamed_jobs(finding, context, interval))
     return findings
+
+
+def _add_unnamed_jobs(finding: Diagnosis, context: QueueContext, interval: float) -> Diagnosis:
+    """Say so if the missing job may be one of those whose names could not be read."""
+    unnamed = context.record.names.get(UNNAMED)
+    if not unnamed or context.now - (unnamed.last_completed or 0) > interval:
+        return finding
+    return finding.revise(
+        summary=f"{finding.explanation.summary}, unless it was one of the jobs that were removed "
+        "before their names could be read",
+        steps=(finding.steps, "if the job does run, add it without removeOnComplete"),
+    )
 
 
 def _diagnose_missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis | None:

@@ -105,6 +105,8 @@ class TrackedFinding(Struct, frozen=True):
     """Number of times the finding has been resolved, used to detect flapping."""
     seen_at: float = 0.0
     """End time of the last check that detected the finding."""
+    ended_at: float = 0.0
+    """End time of the first check since then that ruled the finding out, or 0."""
     is_deleted: bool = False
     """Whether the queue has since lost jobs, which clears the finding without fixing the cause."""
     is_cured: bool = False
@@ -277,6 +279,8 @@ def needs_full_check(tracked: TrackedFinding, round_: CheckRound) -> bool:
 
 def _build_alert_note(tracked: TrackedFinding) -> str:
     """Return a note if the finding is flapping or affects new jobs or schedulers."""
+    if tracked.finding.is_of_loss and not tracked.finding.losses:
+        return ""
     if tracked.ends and not tracked.notified_urgency and not tracked.finding.losses:
         return FLAPPING_MESSAGE.format(tracked.checks_to_resolve)
     if tracked.notified_urgency and tracked.new_subjects:
@@ -295,7 +299,8 @@ def _build_resolution_notice(
     finding = tracked.notified_as or tracked.finding
     note = _get_resolution_note(tracked, round_)
     notice = Notice("resolved", round_.at, finding, note, outcome=OUTCOMES_BY_NOTE.get(note, ""))
-    notice = replace(notice, recovery=recovery.describe_recovery(finding, note, round_))
+    phrase = recovery.describe_recovery(finding, note, round_)
+    notice = replace(notice, recovery=phrase, ended_at=tracked.ended_at)
     if tracked.toll and is_problem(finding):
         return resolution.add_incident_summary(notice, tracked.toll, round_, commands)
     return notice
@@ -346,6 +351,7 @@ def _record_detection(
         consecutive_rounds=consecutive_rounds,
         absent=0,
         seen_at=round_.at,
+        ended_at=0.0,
         is_deleted=False,
         is_cured=False,
         toll=resolution.update_incident_counts(counts, finding, round_),
@@ -485,14 +491,13 @@ def _record_absence(tracked: TrackedFinding, round_: CheckRound) -> TrackedFindi
             _log(tracked, "stays open until the queue is seen to work again")
             is_ruled_out = False
 
-    if is_ruled_out:
-        tracked = replace(tracked, absent=tracked.absent + 1)
-    return replace(
-        tracked,
-        consecutive_rounds=0,
-        toll=resolution.update_incident_counts(tracked.toll, finding, round_),
-        has_lapsed=has_lapsed,
+    toll = resolution.update_incident_counts(
+        tracked.toll, finding, round_, has_ended=bool(tracked.ended_at)
     )
+    if is_ruled_out:
+        ended_at = tracked.ended_at or round_.at
+        tracked = replace(tracked, absent=tracked.absent + 1, ended_at=ended_at)
+    return replace(tracked, consecutive_rounds=0, toll=toll, has_lapsed=has_lapsed)
 
 
 def _has_recovered(tracked: TrackedFinding, queue: QueueSamples, round_: CheckRound) -> bool:

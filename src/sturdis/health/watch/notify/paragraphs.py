@@ -223,7 +223,7 @@ def _format_status(group: NoticeGroup, detail: DetailLevel) -> str:
         return f"{time:%H:%M} UTC" if first.at - seconds < 12 * 3600 else f"{time:%b %d, %H:%M} UTC"
 
     max_duration = format_duration(
-        max(notice.at - (notice.finding.since or notice.at) for notice in group)
+        max(notice.end - (notice.finding.since or notice.end) for notice in group)
     )
     start_time = format_time(since)
     end_time = format_time(first.at)
@@ -234,6 +234,6 @@ def _format_status(group: NoticeGroup, detail: DetailLevel) -> str:
         "problem": f"{severity.capitalize()} since {format_time(since)}",
         "reminder": f"Still {severity}, since {format_time(since)}",
         "resolved": f"Lasted {'up to' if group[1:] else 'about'} {max_duration}, "
-        f"until {format_time(first.at)}",
+        f"until {format_time(first.end)}",
     }.get(first.kind, severity.capitalize())
     return f"{status} [{first.finding.id}]"

@@ -199,6 +199,17 @@ class EventFeed:
             elif queue not in self._streams.cursors:
                 self._channels.forget(queue)
                 self._streams.follow(queue, counter.record.cursor)
+            if counter.record.last_completed and snapshot.counts.get("delayed"):
+                self._name_delayed_jobs(conn, queue)
+
+    def _name_delayed_jobs(self, conn: RedisConnection, queue: Queue) -> None:
+        """Read the names of the next delayed jobs, which may be removed as soon as they run."""
+        with keyspace.using_database(conn, queue.db):
+            reply = conn.call("ZRANGE", queue.key("delayed"), 0, MAX_NAMES_READ - 1)
+        counter = self.tallies[queue]
+        if jobs := counter.exclude_known_jobs(as_byte_strings(reply)):
+            names = self._read_names(conn, queue, jobs)
+            counter.count((), names, room=MAX_TRACKED_JOBS - self._tracked_jobs)
 
     def _update_schedulers(
         self, conn: RedisConnection, snapshot: QueueSnapshot, reply: Reply

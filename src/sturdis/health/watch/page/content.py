@@ -5,10 +5,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 from urllib.parse import urlencode
 
+from msgspec.structs import replace
+
 from sturdis import __version__
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.alerting.loss_endings import summarize_events
+from sturdis.health.watch.alerting.outages import UNCHECKED_PERIOD_ID
 from sturdis.health.watch.history import DAY, HOUR, WEEK, HistoryDatabase
 from sturdis.health.watch.notices import Notice, format_group_title, get_group_key, get_urgency
 from sturdis.health.watch.page import backup, findings, jobs, markup, queues, status
@@ -111,8 +114,9 @@ class _DashboardRenderer:
         self._axis = TimeAxis(now, span, view.every or DEFAULT_INTERVAL_SECONDS)
         events_and_endings = []
         self._resolutions: deque[Notice] = deque(maxlen=QUEUES_PER_PAGE)
+        ends = dict.fromkeys(health.problems, now) | health.ended
         marks = [
-            build_mark(finding, now) for finding in health.problems if self._should_show(finding)
+            build_mark(finding, end) for finding, end in ends.items() if self._should_show(finding)
         ]
         for notice in history.iter_notices(now - WEEK) if history else ():
             if notice.kind not in ("event", "resolved") or not self._should_show(notice.finding):
@@ -122,11 +126,18 @@ class _DashboardRenderer:
             if notice.kind == "resolved":
                 self._resolutions.append(notice)
                 if notice.at > now - span:
-                    marks.append(build_mark(notice.finding, notice.at))
-        self._events = summarize_events(events_and_endings)
+                    marks.append(build_mark(notice.finding, notice.end))
+        events = summarize_events(events_and_endings)
+        # An open loss is listed once, as a problem.
+        open_losses = {loss.subject for loss in health.open_losses}
+        self._events = [
+            event
+            for event in events
+            if open_losses.isdisjoint(loss.subject for loss in event.finding.losses)
+        ]
         marks += (
             build_mark(event.finding, event.at, is_event=True)
-            for event in self._events
+            for event in events
             if event.at > now - span
         )
         self._trends = TrendCharts(view, self._axis, [mark for mark in marks if mark])
@@ -169,15 +180,26 @@ class _DashboardRenderer:
         for warning in (
             *warnings,
             *status.iter_delivery_warnings(view),
+            *self._describe_ended_problems(),
             *self._describe_recent_event(),
         ):
             yield f'<p class="unknown">{escape_text(warning)}</p>'
         yield "</header>"
 
+    def _describe_ended_problems(self) -> Iterator[str]:
+        if ended := self._health.ended:
+            latest = max(ended, key=ended.__getitem__)
+            group = [other for other in ended if get_group_key(other) == get_group_key(latest)]
+            yield (
+                f"Ended {format_duration(self._axis.now - ended[latest])} ago: "
+                f"{format_group_title(group)}. The alert stays open in case the problem returns."
+            )
+
     def _describe_recent_event(self) -> Iterator[str]:
         """Highlight the worst event of the past day so a long table cannot hide data loss."""
         now = self._axis.now
-        if recent := [event for event in self._events if event.at > now - DAY]:
+        incidents = (event for event in self._events if event.finding.id != UNCHECKED_PERIOD_ID)
+        if recent := [event for event in incidents if event.at > now - DAY]:
             worst = max(recent, key=lambda event: (get_urgency(event.finding), event.at))
             key = worst.at, get_group_key(worst.finding)
             group = [
@@ -207,7 +229,7 @@ class _DashboardRenderer:
                 *self._render_pagination(skip, len(matching)),
             )
             yield render_section("queues", title, table, self._render_search_form())
-        events = findings.render_events(self._events, self._max_items)
+        events = findings.render_events(self._events, self._max_items, view.every)
         yield render_section("events", "Events in the last week", events)
         yield from self._render_minor_findings()
         yield render_section(
@@ -221,8 +243,12 @@ class _DashboardRenderer:
         )
         yield from self._render_job_tables()
         if view.archive and view.archive.address:
+            archive = view.archive
+            if self._health.open_losses:
+                others = [loss for loss in archive.accidents if not loss.is_missing]
+                archive = replace(archive, accidents=others)
             yield render_section(
-                "backup", "Backup", findings.render_backup(view.archive, self._axis.now)
+                "backup", "Backup", findings.render_backup(archive, self._axis.now)
             )
 
     def _render_problems(self) -> Iterator[str]:
@@ -252,7 +278,7 @@ class _DashboardRenderer:
             states = " · ".join(f"{count:,}\xa0{state}" for state, count in counts.items())
             body.append(f"<p><small>Jobs by BullMQ state: {states}</small></p>")
         back_link = (self._params or PageParams())._replace(queue="").link("All queues")
-        return render_section("queues", truncate(self._queue), body, back_link)
+        return render_section("queues", self._queue, body, back_link)
 
     def _render_queue_table(self, names: Sequence[str]) -> Iterator[str]:
         if names:
@@ -267,9 +293,9 @@ class _DashboardRenderer:
         if not self._view.queues and self._history:  # Redis is unreachable: show what led to it
             names |= self._history.get_recent_queue_names()
         search_text = self._params.find.casefold() if self._params else ""
-        return sorted(
-            (name for name in names if search_text in name.casefold()), key=self._sort_key
-        )
+        matching = (name for name in names if search_text in name.casefold())
+        # On the live page, any other order would move the rows at each update.
+        return sorted(matching, key=None if self._params else self._sort_key)
 
     def _sort_key(self, name: str) -> tuple[int, int, float, str]:
         """Sort queues by their worst finding, then the busiest first."""
@@ -299,11 +325,12 @@ class _DashboardRenderer:
             yield f'<div class="charts">{server}</div>'
         if not self._history:
             return
+        worst = min(names, key=self._sort_key, default=None)
         for name in names:
             summary = f'<b class="title">{escape_text(name)}</b>'
             charts = self._trends.queue(self._history, name)
             yield markup.render_expandable(
-                f"charts {name}", "queue", summary, charts, is_open=name == names[0]
+                f"charts {name}", "queue", summary, charts, is_open=name == worst
             )
 
     def _render_job_tables(self) -> Iterator[str]:

@@ -8,6 +8,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice, format_group_title, get_finding_key, get_group_key
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import markup
+from sturdis.health.watch.rounds import is_check_overdue
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.explanation import (
     group_causes,
@@ -169,16 +170,22 @@ def _render_definition_list(entries: Iterable[tuple[str, str]]) -> Iterator[str]
     yield "</dl>"
 
 
-def render_events(notices: Sequence[Notice], limit: int | None) -> Iterator[str]:
+def render_events(notices: Sequence[Notice], limit: int | None, every: float) -> Iterator[str]:
     """Yield HTML rows for restarts, failovers, flushes and data losses, newest first."""
     by_time: dict[float, list[Diagnosis]] = {}
     for notice in reversed(notices):
         by_time.setdefault(notice.at, []).append(notice.finding)
     rows: list[str] = []
     for timestamp, findings in list(by_time.items())[:limit]:
-        times = dict.fromkeys(findings, format_utc(timestamp))
+        times = {finding: _format_event_time(finding, timestamp, every) for finding in findings}
         rows += render_finding_rows(findings, times.__getitem__, limit, scope=f"event {timestamp}")
     return render_collapsed_list("events", rows, "Earlier events")
+
+
+def _format_event_time(event: Diagnosis, detected_at: float, every: float) -> str:
+    if event.since and is_check_overdue(detected_at - event.since, every):
+        return f"{format_utc(event.since)} to {format_utc(detected_at)}"
+    return format_utc(detected_at)
 
 
 def render_resolutions(notices: Sequence[Notice]) -> Iterator[str]:
@@ -188,11 +195,11 @@ def render_resolutions(notices: Sequence[Notice]) -> Iterator[str]:
         finding = notice.finding
         what = notice.resolution_headline
         summary = _render_summary(
-            "", finding.queue_label or finding.node, what, format_utc(notice.at)
+            "", finding.queue_label or finding.node, what, format_utc(notice.end)
         )
         entries = (
             ("Alert", escape_text(finding.what)),
-            ("Duration", format_duration(notice.at - finding.since) if finding.since else ""),
+            ("Duration", format_duration(notice.end - finding.since) if finding.since else ""),
             ("Details", escape_text(notice.note)),
             ("Next step", render_advice(capitalize(notice.retry))),
             ("Finding ID", escape_text(finding.id)),

@@ -93,16 +93,20 @@ function validOffset({ node, offset }) {
 }
 
 /** Replace the status line, which may no longer be true. The next good update restores it. */
-function showFailure(reason) {
+function showFailure(reason, advice = "Retrying…") {
   document.title = `Status unknown: ${reason}`;
   main.querySelector("header").className = "serious stale";
-  main.querySelector("h1").textContent = `${document.title}. Retrying…`;
+  main.querySelector("h1").textContent = `${document.title}. ${advice}`;
 }
 
 async function fetchAndShow() {
   // fetch() rejects a URL that contains a password, as the page's own may.
   const url = location.origin + location.pathname + location.search;
   const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (response.status === 401) {
+    showFailure("the password has changed", "Reload the page to log in again.");
+    return;
+  }
   if (!response.ok) {
     showFailure(`the update failed with HTTP ${response.status}`);
     return;
@@ -142,6 +146,15 @@ main.addEventListener("click", ({ target }) => {
   getSelection().selectAllChildren(target.previousElementSibling);
   // navigator.clipboard is not available over plain HTTP.
   if (document.execCommand("copy")) target.setAttribute("aria-label", "Copied");
+});
+
+// Changing the period in place keeps the open charts open.
+main.addEventListener("click", (event) => {
+  if (!event.target.matches("#history nav a") || event.ctrlKey || event.metaKey) return;
+  if (isUpdating) return; // The update in progress would show the old period.
+  event.preventDefault();
+  history.replaceState(null, "", event.target.search);
+  update();
 });
 
 document.documentElement.classList.add("live");

@@ -79,7 +79,7 @@ def render_totals(view: WatchView) -> Iterator[str]:
     for column in TOTAL_COLUMNS:
         counts = [value for row in rows if (value := row[column].value) is not None]
         total = markup.format_number(sum(counts))
-        if not (rows and has_all_queues and len(counts) == len(rows)):
+        if not ((rows or view.coverage) and has_all_queues and len(counts) == len(rows)):
             # A partial sum is only a lower bound, and a lower bound of 0 says nothing.
             total = f"≥{total}" if any(counts) else UNKNOWN_HTML
         yield f"<div><dt>{column}</dt><dd>{total}</dd></div>"

@@ -35,6 +35,8 @@ NAME_HASH_HEADER = "X-Sturdis-Name-Hash"
 
 INACTIVE_MESSAGE = b"This instance is starting, on standby, or has failed. See its log.\n"
 
+NOT_FOUND_PAGE = b'Not found. Open the <a href="/">dashboard</a> or <a href="/metrics">metrics</a>.'
+
 PAGE_HEADERS = {
     "Content-Type": "text/html; charset=utf-8",
     "Content-Security-Policy": f"{LIVE_PAGE_CSP}; frame-ancestors 'none'",
@@ -198,7 +200,9 @@ class _Server(MetricsServer):
             params = content.PageParams.parse(dict(parse_qsl(query)))
             page = content.render_dashboard(watcher.view, watcher.history, time.time(), params)
             return Response(HTTPStatus.OK, page.encode(), PAGE_HEADERS)
-        return super().respond(path, query)
+        if path == "/metrics":
+            return super().respond(path, query)
+        return Response(HTTPStatus.NOT_FOUND, NOT_FOUND_PAGE, PAGE_HEADERS)
 
 
 def _has_password(headers: Message, password: str) -> bool:

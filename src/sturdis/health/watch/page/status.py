@@ -9,15 +9,12 @@ from typing import NamedTuple
 from sturdis.health.doctor.catalog import FindingTrait, get_entry, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import get_finding_key, get_urgency, is_problem
-from sturdis.health.watch.rounds import has_sampled_lists
+from sturdis.health.watch.rounds import has_sampled_lists, is_check_overdue
 from sturdis.health.watch.view import WatchView
 from sturdis.text.iso_times import format_utc
 from sturdis.text.units import format_duration, pluralize
 
-STALE_GRACE_SECONDS = 120
-"""The data is stale when the last check is older than two intervals plus this grace period."""
-
-UNCONFIRMED_NOTE = "not confirmed by the last check"
+UNCONFIRMED_NOTE = "may have ended"
 NO_ALERT_NOTE = "no open alert"
 
 _WRITE_BLOCKING_IDS = get_ids_with_trait(FindingTrait.STOPS_WRITES)
@@ -34,7 +31,7 @@ class DashboardStatus(NamedTuple):
 
 def is_stale(view: WatchView, now: float) -> bool:
     """Return whether the view is out of date because checks have stopped running."""
-    return view.at is not None and now - view.at > 2 * view.every + STALE_GRACE_SECONDS
+    return view.at is not None and is_check_overdue(now - view.at, view.every)
 
 
 def iter_delivery_warnings(view: WatchView) -> Iterator[str]:
@@ -61,12 +58,20 @@ class HealthSummary:
         self._now = now
         self._concerns = concerns
         self._paused = {str(queue.queue) for queue in view.snapshots if queue.is_paused}
-        alerted = {get_finding_key(finding) for finding in view.findings if is_problem(finding)}
+        alerted = {
+            get_finding_key(finding)
+            for finding in view.findings
+            if is_problem(finding) and finding not in view.ended
+        }
         unalerted = [
             finding for finding in view.unalerted if get_finding_key(finding) not in alerted
         ]
         self._unalerted = frozenset(unalerted)
-        self.problems = [*filter(is_problem, view.findings), *unalerted]
+        self.ended = {finding: at for finding, at in view.ended.items() if is_problem(finding)}
+        """The problems that are over, although their alerts are still open."""
+        current = (finding for finding in view.findings if finding not in self.ended)
+        self.problems = [*filter(is_problem, current), *unalerted]
+        self.open_losses = [loss for finding in self.problems for loss in finding.losses]
         self.problems.sort(key=lambda finding: (finding in view.unconfirmed, -get_urgency(finding)))
         self.warnings = [finding for finding in view.findings if not is_problem(finding)]
         self.by_queue: dict[str, list[Diagnosis]] = {}
@@ -121,9 +126,10 @@ class HealthSummary:
         unconfirmed = sum(problem in self._view.unconfirmed for problem in self.problems)
         confirmed = len(self.problems) - unconfirmed
         if not confirmed:
-            return f"{pluralize(unconfirmed, 'problem')}, {UNCONFIRMED_NOTE}"
+            problems = pluralize(unconfirmed, "problem")
+            return f"{problems} {UNCONFIRMED_NOTE}, but no fix has been seen yet"
         if unconfirmed:
-            return f"{pluralize(confirmed, 'problem')}, and {unconfirmed:,} {UNCONFIRMED_NOTE}"
+            return f"{pluralize(confirmed, 'problem')}, and {unconfirmed:,} that {UNCONFIRMED_NOTE}"
         return pluralize(confirmed, "problem")
 
     def get_queue_status(self, name: str) -> DashboardStatus:
@@ -133,6 +139,8 @@ class HealthSummary:
         ]
         if problems:
             return self._get_problem_status(problems[0], others=len(problems) - 1)
+        if any(name in loss.places for loss in self.open_losses):
+            return DashboardStatus("serious", "lost jobs")
         stats = self._view.queues.get(name)
         if stats is None or is_stale(self._view, self._now):
             return DashboardStatus("minor", "unknown")

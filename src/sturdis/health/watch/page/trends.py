@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.alerting import events
+from sturdis.health.watch.alerting import events, outages
 from sturdis.health.watch.alerting.loss_endings import RESTART_EVENT_IDS
 from sturdis.health.watch.history import HistoryDatabase, RoundMetrics
 from sturdis.health.watch.notices import is_problem
@@ -40,6 +40,7 @@ _EVENT_LANES = {
     **dict.fromkeys(RESTART_EVENT_IDS, "restarts and failovers"),
     events.FLUSHED_ID: "flushes",
     events.JOBS_LOST_ID: "lost jobs",
+    outages.UNCHECKED_PERIOD_ID: "periods without checks",
 }
 """The titles of these events include counts, so each event would get its own lane."""
 

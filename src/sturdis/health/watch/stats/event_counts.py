@@ -5,7 +5,7 @@ Timestamps are in Unix seconds, according to the server's clock.
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
 from operator import attrgetter
@@ -116,8 +116,12 @@ class QueueEventCounter:
         added = {event.job for event in events if event.kind == "added"}
         jobs = [event.job for event in events if event.kind == "failed"]
         jobs += [event.job for event in events if event.kind in ("waiting", "active", "completed")]
-        unknown = (job for job in dict.fromkeys(jobs) if job and job not in added)
-        return [job for job in unknown if job not in self._jobs and job not in self._failed]
+        return self.exclude_known_jobs(job for job in jobs if job and job not in added)
+
+    def exclude_known_jobs(self, jobs: Iterable[bytes]) -> list[bytes]:
+        """Return the IDs of the jobs that are not tracked, once each."""
+        unique = dict.fromkeys(jobs)
+        return [job for job in unique if job not in self._jobs and job not in self._failed]
 
     def count(
         self,
@@ -297,7 +301,8 @@ class QueueEventCounter:
                     runs.record_duration(
                         max(0.0, at - job.started), is_behind=bool(record.waits.backlog)
                     )
-            self._record_success(job.name, at)
+            schedule = self._find_schedule(job_id)
+            self._record_success(job.name or (schedule.job_name if schedule else UNNAMED), at)
         else:
             self._removed += 1
 
@@ -320,9 +325,8 @@ class QueueEventCounter:
         record.first_put_back = 0
         record.record_outcome(has_failed=False)
         stored_name = n8n.JOB_NAME if n8n.is_workflow_name(name) else name
-        for expected in record.last_completed:
-            if name == UNNAMED or expected in (name, stored_name):
-                record.last_completed[expected] = at
+        for expected in record.last_completed.keys() & {name, stored_name}:
+            record.last_completed[expected] = at
         if name == UNNAMED:
             # With removeOnComplete, only failed jobs can be named afterwards. This success may
             # belong to any of those names, so their failure streaks prove nothing.
@@ -506,7 +510,8 @@ class QueueEventCounter:
         surplus = len(self._jobs) - count_unfinished(snapshot.counts) - MAX_EXTRA_JOBS
         for job_id in [*islice(self._jobs, max(0, surplus))]:
             del self._jobs[job_id]
-        if not record.total.last_run and not activity.started and not snapshot.counts.get("active"):
+        has_run = record.total.last_run or activity.started or snapshot.counts.get("active")
+        if not (has_run or record.last_completed):
             # save memory on a queue that never had a worker; names can be read again
             self._jobs = {}
         return activity
