@@ -118,9 +118,12 @@ def _name_cause(
     if may_be_empty:
         survivors = ledger.select(queue, "min(serial)", f"{is_waiting} AND NOT deleted")
         oldest = survivors.fetchone()
+    # A restore without a record of its IDs may have left the ID to the job that was removed.
+    steps = ", ".join(str(restore.step) for restore in queue.restores if not restore.knows_ids)
+    is_unknown = f"seen IN ({steps}) OR {is_waiting} AND serial < coalesce(?, serial + 1)"
     # A parent would wait for its child, so that child is restored.
     query = (
-        f"UPDATE jobs SET cause = CASE WHEN {is_waiting} AND serial < coalesce(?, serial + 1)"  # noqa: S608
+        f"UPDATE jobs SET cause = CASE WHEN {is_unknown}"  # noqa: S608
         " THEN ? ELSE ? END WHERE NOT instr(line, ?) AND queue = ? AND deleted = ? AND id = ?"
     )
     values = (*oldest, UNKNOWN, cause, b'"parentKey"', queue.number, step)
