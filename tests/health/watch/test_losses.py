@@ -10,7 +10,7 @@ import pytest
 from msgspec import structs
 
 from sturdis.data.archive.status.overview import BackupOverview
-from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
+from sturdis.health.doctor.diagnosis import LOSS_TITLE, BackedUpLoss, Diagnoses, Diagnosis
 from sturdis.health.doctor.run import doctor
 from sturdis.health.watch.alerting import auto_restores
 from sturdis.health.watch.alerting.backed_up_losses import repeats_reported_flush
@@ -197,6 +197,12 @@ def test_reports_finished_jobs_that_a_restart_brought_back_once():
     (notice,) = iter_repeat_notices(round_, [])
     assert notice.finding.title == "a restart brought back at least 40 jobs that had ended"
     assert [*iter_repeat_notices(round_, [notice])] == []
+
+
+def test_restore_pause_is_not_ruled_out_by_a_check_that_misses_queues():
+    pause = Diagnosis.create(id="archive", severity=Severity.SERIOUS, title="", variant=LOSS_TITLE)
+    round_ = CheckRound(9, 10, Diagnoses("", [], [], backup=BackupOverview()))
+    assert not round_.can_rule_out(pause, frozenset())
 
 
 def test_every_loss_that_the_backup_has_is_reported_as_an_event():

@@ -88,11 +88,20 @@ def test_alerts_on_missing_required_job_while_others_run():
 def test_job_whose_name_is_unknown_does_not_satisfy_a_rule():
     story = Story("mails:runsEvery.digest=3m")
     story.tally.record.last_completed["digest"] = 0
-    for number in range(5):
+    for number in range(6):
         story.event("completed", str(number))
         story.round()
     (notice,) = story.notices
     assert "before their names could be read" in notice.finding.seen
+
+
+def test_unknown_job_that_completed_while_the_watcher_was_stopped_raises_no_alert():
+    story = Story("mails:runsEvery.digest=3m")
+    story.tally.record.last_completed["digest"] = 0
+    for number in range(9):
+        story.restart()
+        story.event("completed", str(number))
+        assert story.round() == []
 
 
 def test_job_of_a_scheduler_satisfies_a_rule_without_its_added_event():

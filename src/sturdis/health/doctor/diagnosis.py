@@ -234,9 +234,9 @@ class Diagnosis(Struct, frozen=True):
         return self.with_explanation(self.explanation.drop_unlikely_causes())
 
     @property
-    def is_of_loss(self) -> bool:
-        """Whether the finding is a loss in the backup, or what its restore has left to do."""
-        return bool(self.losses) or self.variant == LOSS_TITLE
+    def is_restore_pause(self) -> bool:
+        """Whether the finding continues a loss, because its restore has left queues paused."""
+        return self.variant == LOSS_TITLE
 
     @property
     def queue_label(self) -> str:

@@ -227,7 +227,7 @@ def get_finding_key(finding: Diagnosis) -> str:
     For a queue the key omits the node, since a queue may move to another master.
     """
     # Backup findings share one ID, and an unrestored loss must not mask a stopped backup.
-    title = LOSS_TITLE if finding.variant == LOSS_TITLE else finding.what
+    title = LOSS_TITLE if finding.is_restore_pause else finding.what
     variant = title if finding.id == "archive" else finding.kind
     return "\n".join((finding.id, finding.queue_label or finding.node, variant))
 

@@ -188,6 +188,8 @@ class CheckRound(Struct, frozen=True, dict=True):
         # Whatever else cannot be checked, the backup's status decides about the backup.
         if finding.id in ("archive", "unseen.archive") and (backup := self.diagnoses.backup):
             is_readable = UNREADABLE_FAULT_CODES.isdisjoint(backup.fault_codes)
+            if finding.is_restore_pause:
+                return is_readable and self.has_all_queues
             return is_readable or all(loss.subject in self.closed_losses for loss in finding.losses)
         if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
             return True

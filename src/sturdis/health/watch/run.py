@@ -299,7 +299,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         is_full_scan = self._observer.start_round(self._state.findings.values())
         self._routine.checks_all_keys = self._state.checks_all_keys
         self._routine.backup_outage = self._backup_outage
-        if self._stop and not self._has_logged_in:
+        if self._stop and not (self._has_logged_in or self._has_alert("clients.denied")):
             self._routine.logged_in_at = started_at
         try:
             with self._routine.collect_samples(is_survey=is_full_scan) as masters:
@@ -405,6 +405,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         )
         detected = self._add_own_failures((*round_.diagnoses.found, *visibility_findings))
         self._wait_for_backup_process(detected, round_.at)
+        unignored = [finding for finding in detected if not self._is_ignored(finding)]
         current = []
         for finding in detected:
             if self._is_ignored(finding):
@@ -415,7 +416,9 @@ class Watcher(AbstractContextManager["Watcher"]):
                 _log_not_sent(finding, "the stored state may show that it was already reported")
             elif events.is_covered_by_event(finding, state.events):
                 _log_not_sent(finding, "its event was already reported")
-            elif loss_endings.is_effect_of_loss(finding, detected):
+            elif loss_endings.is_effect_of_loss(finding, unignored) and not self._has_alert(
+                finding.id
+            ):
                 _log_not_sent(finding, "the restore of an open loss ends it")
             else:
                 current.append(outages.add_last_job_counts(finding, state.baseline))
@@ -575,6 +578,10 @@ class Watcher(AbstractContextManager["Watcher"]):
         tracked = state.findings.values()
         needs_full_check = any(tracking.needs_full_check(entry, round_) for entry in tracked)
         state.checks_all_keys = needs_full_check and not state.full_check_in
+
+    def _has_alert(self, finding_id: str) -> bool:
+        tracked = self._state.findings.values()
+        return any(old.notified_urgency and old.finding.id == finding_id for old in tracked)
 
     def _is_ignored(self, finding: Diagnosis) -> bool:
         return self._ignore_rules.should_ignore(finding.ids, finding.queue, finding.prefix)

@@ -1,6 +1,7 @@
 """Reports the end of a loss once, with the backup's count, and applies it to earlier events."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from math import inf
 
 from msgspec.structs import replace
 
@@ -33,8 +34,7 @@ RESTART_EVENT_IDS = (*events.SERVER_CHANGE_IDS, RESTORED_ID, NOT_RESTORED_ID)
 
 def is_awaiting_resume(tracked: Iterable[TrackedFinding]) -> bool:
     """Return whether a restore's pause keeps the losses that have ended from being reported."""
-    findings = (entry.finding for entry in tracked if entry.is_open)
-    return any(finding.is_of_loss and not finding.losses for finding in findings)
+    return any(entry.is_open and entry.finding.is_restore_pause for entry in tracked)
 
 
 def is_effect_of_loss(finding: Diagnosis, findings: Iterable[Diagnosis]) -> bool:
@@ -50,12 +50,13 @@ def iter_repeat_notices(round_: CheckRound, sent: Sequence[Notice]) -> Iterator[
     """Yield a notice for each recent restart that has brought finished jobs back, once."""
     sent_times = {notice.finding.since for notice in sent if notice.finding.id == REPEATED_ID}
     backup = round_.diagnoses.backup
-    # The notice of an automatic restore already says so.
-    if not backup or any(record.is_older for record in round_.diagnoses.auto_restores[-1:]):
-        return
-    for time_ms, jobs in backup.repeated_jobs.items():
+    # The notice of an automatic restore already says so for its own restart.
+    restores = (record.time_ms for record in round_.diagnoses.auto_restores if record.is_older)
+    restored_ms = max(restores, default=-inf) + 1000 * events.MAX_DETECTION_LAG_SECONDS
+    for time_ms, jobs in backup.repeated_jobs.items() if backup else ():
         since = time_ms / 1000
-        if since not in sent_times and round_.at - since <= MAX_AGE_SECONDS:
+        is_new = since not in sent_times and time_ms > restored_ms
+        if is_new and round_.at - since <= MAX_AGE_SECONDS:
             finding = Diagnosis.create(
                 id=REPEATED_ID,
                 severity=Severity.SERIOUS,
@@ -75,8 +76,9 @@ def add_loss_endings(
     closed = round_.closed_losses
     new = [loss for subject, loss in closed.items() if subject not in known]
     ended = exclude_auto_restored(new, round_.diagnoses.auto_restores)
+    resolutions = (item for item in due if item.kind == "resolved")
     resolution = next(
-        (item for item in due if item.kind == "resolved" and item.finding.is_of_loss), None
+        (item for item in resolutions if item.finding.losses or item.finding.is_restore_pause), None
     )
     if resolution:
         reported = (closed.get(loss.subject) for loss in resolution.finding.losses)

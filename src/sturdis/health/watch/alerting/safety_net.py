@@ -24,6 +24,9 @@ CRITICAL_FAILURE_RATIO = 0.4
 """Failure ratio that is considered critical. Lower than the `doctor` threshold because `doctor`
 samples slightly different jobs."""
 
+CLEAR_FAILURE_RATIO = 0.3
+"""A queue with a harmless failure rate rarely reaches this in its latest jobs by chance."""
+
 USUAL_RATE_VARIANT = "usual"
 
 
@@ -62,13 +65,19 @@ def _rate_failures(context: QueueContext) -> Severity | None:
     if is_critical and age <= outcomes.MAX_FAILURE_AGE_SECONDS and not context.queue.is_examined:
         return Severity.CRITICAL
     # For `watch`, `doctor` leaves out this severity.
-    return Severity.SERIOUS if outcomes.is_serious_rate(failed, finished, age) else None
+    is_clear = _has_high_usual_rate(context) or failed >= CLEAR_FAILURE_RATIO * finished
+    is_serious = is_clear and outcomes.is_serious_rate(failed, finished, age)
+    return Severity.SERIOUS if is_serious else None
+
+
+def _has_high_usual_rate(context: QueueContext) -> bool:
+    total = context.record.total
+    return outcomes.is_serious_rate(total.usual_failures, total.usual_runs, age=0)
 
 
 def _diagnose_failure_rate(context: QueueContext, severity: Severity) -> Diagnosis:
     failed, finished = _count_latest_outcomes(context)
-    total = context.record.total
-    is_usual = outcomes.is_serious_rate(total.usual_failures, total.usual_runs, age=0)
+    is_usual = _has_high_usual_rate(context)
     return Diagnosis.create(
         id="jobs.failing",
         severity=severity,
@@ -77,7 +86,7 @@ def _diagnose_failure_rate(context: QueueContext, severity: Severity) -> Diagnos
         summary=f"{failed} of the last {finished} jobs failed after all attempts",
         impact="This rate is usual for the queue, so only a higher one raises another alert."
         if is_usual
-        else "An alert follows if more jobs fail.",
+        else "An alert follows if this continues and is unusual for the queue.",
         steps=make_step(
             "list the errors", queue_command(context.commands, "show", context.queue.queue)
         ),

@@ -133,7 +133,7 @@ class TrackedFinding(Struct, frozen=True):
     @property
     def checks_to_resolve(self) -> int:
         """Number of clean checks required before the finding is considered resolved."""
-        if self.ends:
+        if self.ends and not self.finding.is_restore_pause:
             doublings = min(self.ends - 1, 10)
             return min(MAX_RESOLVE_CHECKS, FLAPPING_RESOLVE_CHECKS << doublings)
         # Resolve outages immediately so that the restart appears in the same message.
@@ -279,7 +279,7 @@ def needs_full_check(tracked: TrackedFinding, round_: CheckRound) -> bool:
 
 def _build_alert_note(tracked: TrackedFinding) -> str:
     """Return a note if the finding is flapping or affects new jobs or schedulers."""
-    if tracked.finding.is_of_loss and not tracked.finding.losses:
+    if tracked.finding.is_restore_pause:
         return ""
     if tracked.ends and not tracked.notified_urgency and not tracked.finding.losses:
         return FLAPPING_MESSAGE.format(tracked.checks_to_resolve)

@@ -327,6 +327,8 @@ class QueueEventCounter:
         stored_name = n8n.JOB_NAME if n8n.is_workflow_name(name) else name
         for expected in record.last_completed.keys() & {name, stored_name}:
             record.last_completed[expected] = at
+        if name == UNNAMED and not self._round:  # an earlier process may have known its name
+            record.last_gap = max(record.last_gap, at)
         if name == UNNAMED:
             # With removeOnComplete, only failed jobs can be named afterwards. This success may
             # belong to any of those names, so their failure streaks prove nothing.
