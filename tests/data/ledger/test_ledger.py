@@ -201,6 +201,16 @@ def test_end_of_an_older_job_from_a_snapshot_is_not_that_of_its_successor(databa
     assert queue.conclude() == {lost: ""}
 
 
+@pytest.mark.parametrize(("has_started", "doubts"), [(False, {"1": "vanished"}), (True, {})])
+def test_bull_job_that_completes_between_its_attempts_is_listed(database, has_started, doubts):
+    queue = Simulation(database, major=2)
+    queue.report("1", "waiting", fields={"timestamp": "1", "failedReason": "x"}, place="")
+    queue.report("1", "completed", ended_without_start=not has_started)
+    queue.report("1", "completed")  # a worker runs the ID that is left in the list
+
+    assert queue.conclude() == doubts
+
+
 def test_new_bull_job_that_overwrites_a_lost_orphan_does_not_settle_it(database):
     queue = Simulation(database, major=2)
     fields = queue.ledger.build_line_fields(queue.queue)

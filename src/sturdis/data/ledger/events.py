@@ -157,6 +157,11 @@ def _was_taken_before_restore(
 def _change_holder(
     ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder
 ) -> None:
+    if _is_completed_between_attempts(ledger, queue, change, holder):
+        ended_ms = lines.get_event_ms(change.event)
+        changes = "is_dataless = 1, unseen_until_ms = ?"
+        ledger.update(queue, changes, "serial = ?", ended_ms, holder.serial)
+        return
     if _is_end_of_older_job(ledger, queue, change, holder):
         queue.reuse.inheritors.add(holder.serial)
         if change.state == "completed":
@@ -300,6 +305,17 @@ def _is_completed_before_read(queue: QueueHistory, change: JobChange, holder: Id
     if change.added:
         return holder.state in STARTED_STATES
     return holder.timestamp is None and not _may_have_started(queue, holder)
+
+
+def _is_completed_between_attempts(
+    ledger: Ledger, queue: QueueHistory, change: JobChange, holder: IdHolder
+) -> bool:
+    """Bull 3 keeps a lock after an attempt, so an older job with the ID can complete under it."""
+    is_unstarted = change.ended_without_start and not _may_have_started(queue, holder)
+    if not (queue.is_bull and change.state == "completed" and is_unstarted):
+        return False
+    job = lines.get_job(ledger, queue, holder.serial)
+    return job is not None and "failedReason" in job.fields
 
 
 def _is_end_of_older_job(
