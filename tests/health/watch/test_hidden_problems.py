@@ -133,6 +133,17 @@ def test_queue_that_has_always_failed_often_gets_one_alert_and_is_not_green(serv
     assert sent == ["event"]
 
 
+def test_rate_is_not_called_usual_while_one_job_name_has_all_the_failures(server, tmp_path):
+    make_idle_queue(server, "mails", 1)
+    for _batch in range(20):
+        run_jobs(server, "mails", 2)
+        run_jobs(server, "mails", 1, name="reset", end="failed")
+    with make_watcher(server, tmp_path) as watcher:
+        view = watcher.run_check()
+    assert [finding.id for finding in view.unalerted] == ["jobs.failing"]
+    assert [notice for notice in view.notices if notice.kind == "event"] == []
+
+
 def run_in_loop(watcher):
     stop = threading.Event()
     watcher.run(stop, lambda _view: stop.set())

@@ -75,9 +75,16 @@ def _has_high_usual_rate(context: QueueContext) -> bool:
     return outcomes.is_serious_rate(total.usual_failures, total.usual_runs, age=0)
 
 
+def _may_soon_blame_job_name(context: QueueContext) -> bool:
+    """Return whether a job name mostly fails, and has had little time to raise its own alert."""
+    record = context.record
+    is_new = context.now - record.watched_since < context.late_seconds
+    return is_new and any(runs.failed > runs.completed for runs in record.names.values())
+
+
 def _diagnose_failure_rate(context: QueueContext, severity: Severity) -> Diagnosis:
     failed, finished = _count_latest_outcomes(context)
-    is_usual = _has_high_usual_rate(context)
+    is_usual = _has_high_usual_rate(context) and not _may_soon_blame_job_name(context)
     return Diagnosis.create(
         id="jobs.failing",
         severity=severity,
