@@ -211,6 +211,21 @@ def test_bull_job_that_completes_between_its_attempts_is_listed(database, has_st
     assert queue.conclude() == doubts
 
 
+def test_new_bull_job_does_not_finish_the_job_of_an_erased_restore(database):
+    queue = Simulation(database, major=2)
+    queue.add()
+    queue.flush()
+    ((timestamp, _job),) = queue.lost.items()
+    jobs = [RestoredJob(b"1", timestamp.encode())]
+    restore = Restore(time_ms=next(queue.clock), jobs=jobs, is_of_new_loss=True, is_erased=True)
+    enter_restore(queue.ledger, queue.queue, restore)
+    event = f"{next(queue.clock)}-0"
+    change = JobChange("1", event, "completed", event)
+    events.apply_change(queue.ledger, queue.queue, change, is_early=True)
+
+    assert queue.ledger.count(queue.queue, "state = 'waiting' AND is_displaced") == 1
+
+
 def test_new_bull_job_that_overwrites_a_lost_orphan_does_not_settle_it(database):
     queue = Simulation(database, major=2)
     fields = queue.ledger.build_line_fields(queue.queue)

@@ -280,6 +280,8 @@ def _is_new_bull_job(
     if change.added and (holder.is_lost or queue.last_wipe_step > holder.seen):
         return True
     has_hole = any(hole.step > holder.seen for hole in queue.holes)
+    # The deletion that has erased a restore only gets its hole after the census.
+    has_hole |= any(seen.is_erased and seen.step == holder.seen for seen in queue.restores)
     is_unmoved = bool(holder.is_initial and not holder.changed and change.added)
     is_ahead = is_unmoved and change.id.isdecimal() and int(change.id) >= queue.census_ids.stop
     if not (has_hole or is_ahead):
