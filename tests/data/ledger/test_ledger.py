@@ -11,7 +11,8 @@ from sturdis.access.bullmq.spill import temporary_database
 from sturdis.data.ledger import events, lines, reused_ids, table
 from sturdis.data.ledger.losses import Circumstances, group_missing_jobs
 from sturdis.data.ledger.restores import Restore, RestoredJob, enter_restore
-from sturdis.model.bullmq.changes import JobChange
+from sturdis.model.bullmq.changes import JobChange, merge_events
+from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue
 
 pytestmark = pytest.mark.pure
@@ -224,6 +225,47 @@ def test_new_bull_job_does_not_finish_the_job_of_an_erased_restore(database):
     events.apply_change(queue.ledger, queue.queue, change, is_early=True)
 
     assert queue.ledger.count(queue.queue, "state = 'waiting' AND is_displaced") == 1
+
+
+def test_running_bull_job_is_lost_if_its_id_is_reused_within_the_read_of_a_flush(database):
+    queue = Simulation(database, major=2)
+    queue.add()
+    queue.drain()
+    until_ms = next(queue.clock) + 10
+    queue.ledger.add_hole(queue.queue, until_ms, is_blind=False, wipe="reset", reason="reset")
+    kinds = ("active", "waiting", "active", "completed")
+    messages = [Event(f"{next(queue.clock)}-0", kind, b"1", {}) for kind in kinds]
+    for change in merge_events(messages, is_bull=True):
+        events.apply_change(queue.ledger, queue.queue, change, is_early=True)
+
+    assert queue.conclude().keys() == queue.lost.keys()
+
+
+@pytest.mark.parametrize(("census_end_ms", "doubt"), [(0, ""), (1 << 50, "may_have_run")])
+def test_unread_bull_add_during_an_export_may_be_that_of_the_exported_job(
+    database, census_end_ms, doubt
+):
+    queue = Simulation(database, major=2)
+    queue.ledger.census_end_ms = census_end_ms
+    fields = queue.ledger.build_line_fields(queue.queue)
+    job = JobLine(id="1", state="waiting", place="", fields={"timestamp": "1"}, major=2, **fields)
+    queue.ledger.add_initial_jobs(queue.queue, [(job, export_format.encode(job))])
+    queue.flush()
+    change = JobChange("1", "5-0", "completed", "4-0")
+    events.apply_change(queue.ledger, queue.queue, change, is_early=True)
+
+    assert queue.conclude() == {"1": doubt}
+
+
+def test_renamed_job_is_not_replaced_by_a_new_job_with_its_former_id(database):
+    queue = Simulation(database, major=2)
+    queue.add()
+    (timestamp,) = queue.waiting.values()
+    queue.report(f"1-{timestamp}", "waiting", fields={"timestamp": timestamp}, place="")
+    queue.flush()
+    queue.add()
+
+    assert queue.conclude()[timestamp] == ""
 
 
 def test_new_bull_job_that_overwrites_a_lost_orphan_does_not_settle_it(database):

@@ -179,13 +179,16 @@ def _displace(ledger: Ledger, queue: QueueHistory, change: JobChange, holder: Id
     timestamp = to_bytes(change.fields["timestamp"]) if change.fields else None
     changes = "holds_id = 0, is_displaced = 1, other_timestamp = ?"
     ledger.update(queue, changes, "serial = ?", timestamp, holder.serial)
+    if holder.state == "active" and _may_precede_wipe(queue, holder):
+        ledger.update(queue, "seen = ?", "serial = ?", queue.last_wipe_step - 1, holder.serial)
     # Bull accepts a custom ID again only after a removal, which has no message.
     if queue.is_bull and not (change.may_have_generated_id or queue.holes):
         ledger.update(
             queue, "is_removed = 1", f"serial = ? AND state IN {FINISHED_STATES}", holder.serial
         )
-    # Bull's message may be older than the restore. Later ones are then about the restored job.
-    if queue.is_bull and holder.restored and timestamp is None:
+    # Bull's message may be older than a restore or the census. Later ones are then about `holder`.
+    is_in_census = holder.is_initial and lines.get_event_ms(change.added) <= ledger.census_end_ms
+    if queue.is_bull and (holder.restored or is_in_census) and timestamp is None:
         ledger.update(queue, "was_unsure = 1", "serial = ?", holder.serial)
     if holder.state not in TERMINAL_STATES:
         queue.reuse.added_at[holder.serial] = change.added
@@ -279,6 +282,8 @@ def _is_new_bull_job(
     """Decide that for an unread change. Bull also publishes a promotion or a retry as an add."""
     if change.added and (holder.is_lost or queue.last_wipe_step > holder.seen):
         return True
+    if change.added and holder.state == "active" and _may_precede_wipe(queue, holder):
+        return True
     has_hole = any(hole.step > holder.seen for hole in queue.holes)
     # The deletion that has erased a restore only gets its hole after the census.
     has_hole |= any(seen.is_erased and seen.step == holder.seen for seen in queue.restores)
@@ -294,6 +299,12 @@ def _is_new_bull_job(
     if job and job.state == "delayed":
         return float(job.place) / DELAY_SCORE_MULTIPLIER > event_sort_key(change.event)[0]
     return bool(job and change.added and job.state in ("waiting", "paused"))
+
+
+def _may_precede_wipe(queue: QueueHistory, holder: IdHolder) -> bool:
+    """Return whether a Bull job's last message came with the read that found a deletion."""
+    wipes = (hole for hole in queue.wipes[-1:] if queue.is_bull and hole.step < holder.changed)
+    return any(lines.get_event_ms(holder.event) <= hole.until_ms for hole in wipes)
 
 
 def _may_have_started(queue: QueueHistory, holder: IdHolder) -> bool:

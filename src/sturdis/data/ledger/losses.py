@@ -264,16 +264,16 @@ class _Grouping:
         """Return whether a newer job has the same custom ID, and so does the same work."""
         if not (row.is_displaced and job) or row.scheduler or has_generated_id(job):
             return False
-        if self._server.has_restarted and row.other_timestamp:  # a snapshot has older jobs
-            timestamp = to_bytes(job.fields["timestamp"])
-            if not rules.is_added_later(row.other_timestamp, timestamp):
-                return False
+        job_id, timestamp = to_bytes(job.id), to_bytes(job.fields["timestamp"])
+        if identity.get_original_id(job_id, timestamp) != job_id:
+            return False  # a restore has renamed it, so the newer job only has its former ID
+        may_be_older = self._server.has_restarted and row.other_timestamp  # from a snapshot
+        if may_be_older and not rules.is_added_later(row.other_timestamp, timestamp):
+            return False
         # The counter can reach a numeric custom ID.
         is_successor = "id = ? AND holds_id AND serial > ?"
         return not any(
-            self._ledger.iter_generated_jobs(
-                self._queue, is_successor, to_bytes(job.id), row.serial
-            )
+            self._ledger.iter_generated_jobs(self._queue, is_successor, job_id, row.serial)
         )
 
     def _is_silent(self, absence: _Absence) -> bool:

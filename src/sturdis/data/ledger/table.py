@@ -129,6 +129,8 @@ class Ledger:
         self.step = 0
         self.start_ms = self.time_ms = start_ms
         """The times from which, and up to which, changes were recorded."""
+        self.census_end_ms = 0
+        """Up to this time, a message can be about a change that the first census has seen."""
         self.next_jobs = identity.NextJobIndex()
         self.numeric_children: set[str] = set()
         """The numeric IDs that a parent in any queue has waited for."""

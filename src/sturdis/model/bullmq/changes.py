@@ -60,7 +60,9 @@ def merge_events(
         change = by_id.get(event.job)
         is_added = event.kind == "added"
         if is_bull and event.kind in ("waiting", "delayed"):
-            is_added = change is None or change.state in TERMINAL_EVENTS
+            # An automatic retry publishes nothing, so a running job's ID may have been reused.
+            is_running = change is not None and change.state == "active" and event.kind == "waiting"
+            is_added = change is None or change.state in TERMINAL_EVENTS or is_running
         # A restore emits no `added` event and can reuse the ID of a job that just completed.
         has_completed = change is not None and change.state == "completed"
         # The earlier result may be another job's, which must not cast doubt on this run.

@@ -110,6 +110,7 @@ class Period:
         self, database: sqlite3.Connection, base: ExportRecord, only_db: int | None = None
     ) -> None:
         self.ledger = Ledger(database, f"{base.time_ms:x}", base.time_ms)
+        self.ledger.census_end_ms = base.time_ms + base.took_ms + MAX_MESSAGE_LAG_MS
         self.base = base
         self._only_db = only_db
         self.feeds: dict[Queue, QueueFeed] = defaultdict(QueueFeed)
@@ -351,7 +352,7 @@ class Period:
         end = _precede(change.event)
         # Bull's events are dated by another clock. An unknown job whose ID a restore has written is
         # from that restore, unless the export has missed it.
-        is_after_export = end[0] > self.base.time_ms + self.base.took_ms + MAX_MESSAGE_LAG_MS
+        is_after_export = end[0] > self.ledger.census_end_ms
         written_ms = self.feeds[queue.name].written_ms.get(to_bytes(change.id), 0)
         if is_after_export and not change.added and 0 < written_ms - end[0] <= MAX_CLOCK_SKEW_MS:
             holder = events.find_holder(self.ledger, queue, change.id)

@@ -20,6 +20,7 @@ from sturdis.data.archive.exports.records import ExportQueueState, QueueCounters
 from sturdis.data.archive.exports.review.period import LATE, Period, ServerRestart
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import lines, rollbacks
+from sturdis.data.ledger.causes import UNKNOWN
 from sturdis.data.ledger.queues import QueueHistory
 from sturdis.data.ledger.rollbacks import PreRestartJob, Presence, SnapshotCutoff, identify_job
 from sturdis.data.ledger.snapshot_ends import date_snapshot
@@ -78,7 +79,11 @@ def _prove_wipe(
     is_reset = not has_survivor(period, queue)
     is_empty = period.restart.is_empty if period.restart else has_fallen
     wipe: Wipe = "reset" if is_reset else "rollback"
-    for hole in period.ledger.prove_wipe(queue, wipe, after, clock.now_ms()):
+    known_holes = len(queue.holes)
+    holes = period.ledger.prove_wipe(queue, wipe, after, clock.now_ms())
+    if queue.is_bull and len(queue.holes) > known_holes:  # its keys were taken for single removals
+        period.ledger.update(queue, "cause = ?", "cause NOT NULL AND deleted > ?", UNKNOWN, after)
+    for hole in holes:
         hole.may_reuse_ids |= _may_hide_adds(period, queue, hole) and (
             has_fallen or hole.reason == "trimmed"
         )
