@@ -212,7 +212,8 @@ def test_bull_job_that_completes_between_its_attempts_is_listed(database, has_st
     assert queue.conclude() == doubts
 
 
-def test_new_bull_job_does_not_finish_the_job_of_an_erased_restore(database):
+@pytest.mark.parametrize("state", ["waiting", "active"])
+def test_new_bull_job_does_not_finish_the_job_of_an_erased_restore(database, state):
     queue = Simulation(database, major=2)
     queue.add()
     queue.flush()
@@ -220,11 +221,13 @@ def test_new_bull_job_does_not_finish_the_job_of_an_erased_restore(database):
     jobs = [RestoredJob(b"1", timestamp.encode())]
     restore = Restore(time_ms=next(queue.clock), jobs=jobs, is_of_new_loss=True, is_erased=True)
     enter_restore(queue.ledger, queue.queue, restore)
+    if state == "active":
+        queue.report("1", "active")
     event = f"{next(queue.clock)}-0"
     change = JobChange("1", event, "completed", event)
     events.apply_change(queue.ledger, queue.queue, change, is_early=True)
 
-    assert queue.ledger.count(queue.queue, "state = 'waiting' AND is_displaced") == 1
+    assert queue.ledger.count(queue.queue, "state = ? AND is_displaced", state) == 1
 
 
 def test_running_bull_job_is_lost_if_its_id_is_reused_within_the_read_of_a_flush(database):

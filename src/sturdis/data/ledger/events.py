@@ -282,11 +282,13 @@ def _is_new_bull_job(
     """Decide that for an unread change. Bull also publishes a promotion or a retry as an add."""
     if change.added and (holder.is_lost or queue.last_wipe_step > holder.seen):
         return True
-    if change.added and holder.state == "active" and _may_precede_wipe(queue, holder):
+    # The deletion that has erased a restore only gets its hole after the census.
+    is_erased = any(seen.is_erased and seen.step == holder.restored for seen in queue.restores)
+    is_readded = change.added and holder.state == "active" and change.state != "delayed"
+    if is_readded and (is_erased or _may_precede_wipe(queue, holder)):
         return True
     has_hole = any(hole.step > holder.seen for hole in queue.holes)
-    # The deletion that has erased a restore only gets its hole after the census.
-    has_hole |= any(seen.is_erased and seen.step == holder.seen for seen in queue.restores)
+    has_hole |= is_erased and holder.seen == holder.restored
     is_unmoved = bool(holder.is_initial and not holder.changed and change.added)
     is_ahead = is_unmoved and change.id.isdecimal() and int(change.id) >= queue.census_ids.stop
     if not (has_hole or is_ahead):

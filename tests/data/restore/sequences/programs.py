@@ -25,6 +25,7 @@ SECOND_LOSSES = {
     1016: "flush add settle settle rollback work restart settle restore",
     1017: "flush add settle save settle rollback work restart settle restore",
     1018: "restart add settle work flush settle restore work flush add work settle restore",
+    1019: "flush settle restore work flush add work settle restore",
 }
 """Sequences by seed, in which a second loss erases a restore or gives IDs back to lost jobs."""
 

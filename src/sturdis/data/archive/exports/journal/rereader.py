@@ -121,8 +121,9 @@ class ChangeReader:
     def find_reset_queues(self, masters: Masters, names: Collection[Queue]) -> list[Queue]:
         """Return the Bull queues that a flush of an unknown database may have hit."""
         counters = read_id_counters(masters, names)
+        # New jobs can take the counter past its old value, so a rise proves nothing.
         return [
-            queue for queue in names if not 0 < (self.last_ids.get(queue) or 0) <= counters[queue]
+            queue for queue in names if not 0 < (self.last_ids.get(queue) or 0) == counters[queue]
         ]
 
     def poll(
