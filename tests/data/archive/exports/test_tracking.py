@@ -651,6 +651,25 @@ def test_a_flush_of_another_database_does_not_hide_a_removal(env, app, read_lock
 
 @slow
 @with_bull
+@pytest.mark.parametrize("deletion", ["client.flushall()", "obliterate({ force: true })"])
+def test_finds_a_loss_whose_ids_are_reused_and_run_before_the_next_read(
+    env, app, read_lock, deletion
+):
+    app(add(3))
+    with env.backed_up():
+        with read_lock:
+            app(
+                f"const q = queue('mails'); await q.{deletion};"
+                "for (let n = 0; n < 5; n++) { await q.add({}, { removeOnComplete: true });"
+                "await (await q.getNextJob()).moveToCompleted('done', true, true) }"
+            )
+        env.journaled.next(JobsLostNotice)
+    restore(env)
+    assert env.unfinished("mails") == 3
+
+
+@slow
+@with_bull
 def test_pauses_an_idle_bull_queue_after_a_removal_behind_a_silent_proxy(env, app):
     app(add(3, LATER))
     with SilentProxy(env.server.port) as proxy:

@@ -26,6 +26,8 @@ SECOND_LOSSES = {
     1017: "flush add settle save settle rollback work restart settle restore",
     1018: "restart add settle work flush settle restore work flush add work settle restore",
     1019: "flush settle restore work flush add work settle restore",
+    1020: "obliterate settle restore work obliterate add work settle restore",
+    1021: "work flush add work settle restore work flush add add work settle restore",
 }
 """Sequences by seed, in which a second loss erases a restore or gives IDs back to lost jobs."""
 

@@ -87,6 +87,22 @@ def resolve_delayed_job_ids(masters: Masters, bulls: EventBatchesByQueue) -> Eve
     return completed
 
 
+def has_restarted_ids(
+    masters: Masters, queue: Queue, batch: QueueEventBatch, *, was_flushed: bool
+) -> bool:
+    """Return whether a Bull queue was deleted, although new jobs may have passed its old counter.
+
+    A promotion is published as an add too, so the IDs count only after a flush or an obliterate.
+    """
+    if not {"1", "2"} <= {change.id for change in batch.changes if change.added}:
+        return False
+    if was_flushed or not batch.block.is_paused:
+        return was_flushed
+    # An obliterate pauses the queue, and then deletes the pause without a message.
+    replies = masters.execute_per_queue({queue: [("EXISTS", queue.key("meta-paused"))]})
+    return not any(replies[queue])
+
+
 def read_jobs(
     conn: RedisConnection, readings: EventBatchesByQueue, on_unread: Callable[[], None]
 ) -> Iterator[list[DecodedJob]]:

@@ -170,7 +170,7 @@ class EditReader:
         for queue, keys in named.items():
             edits = self._queues[queue]
             # A flush names no key.
-            repeated = keys.deduplication if self._flush_reads > 0 else edits.pending_keys
+            repeated = keys.deduplication if self.was_flushed_lately else edits.pending_keys
             edits.reused |= keys.reused | (keys.deduplication & repeated)
             (edits.due if are_due else edits.fresh).update(keys)
             if keys.has_markers:  # a restore adds jobs without an event
@@ -181,6 +181,11 @@ class EditReader:
     def expect_flush(self) -> None:
         """Note that a database was flushed. One of the next reads shows whose it was."""
         self._flush_reads = EXPLAINED_READS
+
+    @property
+    def was_flushed_lately(self) -> bool:
+        """Whether a database was flushed during this read, or just before it."""
+        return self._flush_reads > 0
 
     def name_counters(self, queues: Collection[Queue]) -> None:
         """Have the next read poll these Bull queues."""

@@ -581,14 +581,19 @@ class JournalRecorder:
         bull_readings = {
             queue: reading for queue, reading in readings.items() if reading.block.is_bull
         }
-        for queue, last_id in read_id_counters(masters, bull_readings).items():
+        last_ids = read_id_counters(masters, bull_readings)
+        readings |= capture.resolve_delayed_job_ids(masters, bull_readings)
+        for queue, last_id in last_ids.items():
             before = self._last_ids.get(queue, 0)
-            if last_id < min(before, self._reported_ids.pop(queue, before)):  # deleted or set back
-                bull_readings[queue].block.gap = "reset"
-                bull_readings[queue].block.is_blind |= is_blind
+            has_fallen = last_id < min(before, self._reported_ids.pop(queue, before))
+            was_flushed = before > 1 and self._rereader.edits.was_flushed_lately
+            if has_fallen or capture.has_restarted_ids(
+                masters, queue, readings[queue], was_flushed=was_flushed
+            ):
+                readings[queue].block.gap = "reset"
+                readings[queue].block.is_blind |= is_blind
                 self._suspect_loss()
             self._last_ids[queue] = last_id
-        readings |= capture.resolve_delayed_job_ids(masters, bull_readings)
 
     def _new_block(self, queue: Queue, cursor: str = "") -> JournalBlock:
         db = self._to_stored_queue(queue).db or 0
