@@ -588,7 +588,7 @@ class JournalRecorder:
             has_fallen = last_id < min(before, self._reported_ids.pop(queue, before))
             was_flushed = before > 1 and self._rereader.edits.was_flushed_lately
             if has_fallen or capture.has_restarted_ids(
-                masters, queue, readings[queue], was_flushed=was_flushed
+                masters, queue, readings[queue], last_id, was_flushed=was_flushed
             ):
                 readings[queue].block.gap = "reset"
                 readings[queue].block.is_blind |= is_blind
