@@ -230,6 +230,25 @@ def test_new_bull_job_does_not_finish_the_job_of_an_erased_restore(database, sta
     assert queue.ledger.count(queue.queue, "state = ? AND is_displaced", state) == 1
 
 
+@pytest.mark.parametrize("is_exact", [True, False])
+def test_receipt_shows_that_a_completed_job_had_run_without_its_data(database, is_exact):
+    queue = Simulation(database)
+    queue.add()
+    (timestamp,) = queue.waiting.values()
+    queue.run()
+    receipt = Restore(
+        time_ms=next(queue.clock),
+        may_include=lambda *_job: True,
+        is_selection_exact=is_exact,
+        is_of_new_loss=True,
+        is_erased=True,
+    )
+    enter_restore(queue.ledger, queue.queue, receipt)
+    queue.flush()
+
+    assert queue.conclude() == ({timestamp: "may_have_run"} if is_exact else {})
+
+
 def test_running_bull_job_is_lost_if_its_id_is_reused_within_the_read_of_a_flush(database):
     queue = Simulation(database, major=2)
     queue.add()

@@ -35,6 +35,8 @@ class Restore(Struct, kw_only=True):
     jobs: Sequence[RestoredJob] = ()
     may_include: Callable[[bytes, bytes], bool] | None = None
     """Selects the jobs by ID and timestamp, if they are not listed."""
+    is_selection_exact: bool = False
+    """Whether `may_include` selects only the jobs that were written as unfinished."""
     event: str = ""
     """The queue's last event at that time. It shows which events and holes came later."""
     counter: int = 0
@@ -75,6 +77,8 @@ def enter_restore(ledger: Ledger, queue: QueueHistory, restore: Restore) -> set[
     step = ledger.advance()
     jobs = restore.jobs
     if restore.may_include:
+        if restore.is_selection_exact and not queue.is_bull:
+            _reopen_empty_runs(ledger, queue, restore.may_include)
         # Without a hole, nothing shows which of the jobs were already lost.
         last_step = queue.holes[-1].step if queue.holes else step
         condition = f"timestamp NOT NULL AND (is_lost OR ({IS_UNFINISHED} AND seen < ?))"
@@ -93,6 +97,16 @@ def enter_restore(ledger: Ledger, queue: QueueHistory, restore: Restore) -> set[
         sighting = RestoreSighting(step, restore.counter, restore.is_erased, restore.knows_ids)
         queue.restores.append(sighting)
     return {row.loss for row in rows if row.loss is not None}
+
+
+def _reopen_empty_runs(
+    ledger: Ledger, queue: QueueHistory, is_written: Callable[[bytes, bytes], bool]
+) -> None:
+    """Take back the end of each job that a restore has found to have run without its data."""
+    has_ended = "state = 'completed' AND changed AND line NOT NULL AND NOT restored_ms"
+    rows = ledger.select(queue, "serial, id, timestamp", has_ended).fetchall()
+    for serial in (serial for serial, *job in rows if is_written(*job)):
+        ledger.update(queue, "state = 'waiting', was_unsure = 1", "serial = ?", serial)
 
 
 def _enter_job(

@@ -201,6 +201,7 @@ class RestoreFinder:
         return Restore(
             time_ms=receipt.time_ms,
             may_include=lambda job, timestamp: part.may_have_job(job, as_int(timestamp)),
+            is_selection_exact=part.jobs is not None,
             event=part.event,
             losses=[loss.export_ms for loss in losses if self._losses.get_base_ms(loss) in period],
             is_of_new_loss=self._period.base.time_ms in period,
