@@ -267,8 +267,8 @@ class _Grouping:
         job_id, timestamp = to_bytes(job.id), to_bytes(job.fields["timestamp"])
         if identity.get_original_id(job_id, timestamp) != job_id:
             return False  # a restore has renamed it, so the newer job only has its former ID
-        may_be_older = self._server.has_restarted and row.other_timestamp  # from a snapshot
-        if may_be_older and not rules.is_added_later(row.other_timestamp, timestamp):
+        other = row.other_timestamp if self._server.has_restarted else None  # may be a snapshot's
+        if other and not rules.is_added_later(other, timestamp):
             return False
         # The counter can reach a numeric custom ID.
         is_successor = "id = ? AND holds_id AND serial > ?"

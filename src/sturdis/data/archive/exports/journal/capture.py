@@ -87,24 +87,6 @@ def resolve_delayed_job_ids(masters: Masters, bulls: EventBatchesByQueue) -> Eve
     return completed
 
 
-def has_restarted_ids(
-    masters: Masters, queue: Queue, batch: QueueEventBatch, last_id: int, *, was_flushed: bool
-) -> bool:
-    """Return whether a Bull queue was deleted, although new jobs may have passed its old counter.
-
-    A promotion is published as an add too, so the adds count only after a flush or an obliterate.
-    """
-    added = {change.id for change in batch.changes if change.added}
-    # A job with a custom ID raises the counter too.
-    if not ({"1", "2"} <= added or 0 < last_id <= len(added)):
-        return False
-    if was_flushed or not batch.block.is_paused:
-        return was_flushed
-    # An obliterate pauses the queue, and then deletes the pause without a message.
-    replies = masters.execute_per_queue({queue: [("EXISTS", queue.key("meta-paused"))]})
-    return not any(replies[queue])
-
-
 def read_jobs(
     conn: RedisConnection, readings: EventBatchesByQueue, on_unread: Callable[[], None]
 ) -> Iterator[list[DecodedJob]]:

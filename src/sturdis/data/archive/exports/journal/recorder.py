@@ -27,6 +27,7 @@ from sturdis.access.redis.client import ClosedByServerError, RefusedError, info
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports.journal import capture, segments
+from sturdis.data.archive.exports.journal.bull_counters import BullCounters
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.change_poller import ChangePoller, JobCountTracker
 from sturdis.data.archive.exports.journal.finished_queues import (
@@ -147,8 +148,7 @@ class JournalRecorder:
         """Queues that still had unread events after the last read."""
         self._blind_queues: set[Queue] = set()
         """Bull queues whose subscription was found lost after a pause in reading."""
-        self._last_ids: dict[Queue, int] = {}
-        self._reported_ids: dict[Queue, int] = {}
+        self._counters = BullCounters()
         self._lost_queues: set[Queue] = set()
         """The queues that had an open loss when recording began."""
         self._run_ids: Sequence[str] = ()
@@ -249,9 +249,9 @@ class JournalRecorder:
         if self._finished.finish_export(record):
             self._suspect_loss()
         names = frozenset(map(self._to_server_queue, filter(self._is_in_scope, held)))
-        # The export has reported these losses, and a restore need not bring a counter back up.
         last_ids = {self._to_server_queue(q.name): q.progress.last_id for q in record.queues}
-        self._reported_ids |= {queue: last_ids.get(queue, 0) for queue in names}
+        lost = {queue: last_ids.get(queue, 0) for queue in names}
+        self._counters.register_export(record.counters, lost)
         self._suspect_queues = (
             self._suspect_queues | names if self.export_wanted.is_set() else names
         )
@@ -583,17 +583,13 @@ class JournalRecorder:
         }
         last_ids = read_id_counters(masters, bull_readings)
         readings |= capture.resolve_delayed_job_ids(masters, bull_readings)
+        was_flushed = self._rereader.edits.was_flushed_lately if self.keys.tracker.state else None
         for queue, last_id in last_ids.items():
-            before = self._last_ids.get(queue, 0)
-            has_fallen = last_id < min(before, self._reported_ids.pop(queue, before))
-            was_flushed = before > 1 and self._rereader.edits.was_flushed_lately
-            if has_fallen or capture.has_restarted_ids(
-                masters, queue, readings[queue], last_id, was_flushed=was_flushed
-            ):
-                readings[queue].block.gap = "reset"
-                readings[queue].block.is_blind |= is_blind
+            reading = readings[queue]
+            if self._counters.advance(masters, queue, reading, last_id, was_flushed=was_flushed):
+                reading.block.gap = "reset"
+                reading.block.is_blind |= is_blind
                 self._suspect_loss()
-            self._last_ids[queue] = last_id
 
     def _new_block(self, queue: Queue, cursor: str = "") -> JournalBlock:
         db = self._to_stored_queue(queue).db or 0
@@ -667,12 +663,12 @@ class JournalRecorder:
 
     def _recheck_empty_queues(self, masters: Masters) -> None:
         """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
-        empty = [queue for queue, last_id in self._last_ids.items() if not last_id]
+        empty = [queue for queue, last_id in self._counters.last_ids.items() if not last_id]
         for queue, last_id in read_id_counters(masters, empty).items():
             with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
                 snapshots = queues.snapshot_queues(conn, [queue]) if last_id else []
             for snapshot in snapshots:
-                self._last_ids[queue] = snapshot.counter
+                self._counters.last_ids[queue] = snapshot.counter
                 if not snapshot.is_bull:
                     self._add_queue(masters, snapshot, is_new=True)
 
@@ -710,7 +706,7 @@ class JournalRecorder:
         queue = snapshot.queue
         if snapshot.is_bull:
             self._follower.subscribe(queue)
-            self._last_ids[queue] = snapshot.counter
+            self._counters.last_ids[queue] = snapshot.counter
             self._record_subscription_gap(queue)
             if is_new:
                 self.export_wanted.set()
