@@ -6,11 +6,12 @@ from itertools import count
 import pytest
 
 from sturdis.access.bullmq import export_format
-from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.data.ledger import events, lines, reused_ids, table
 from sturdis.data.ledger.losses import Circumstances, group_missing_jobs
 from sturdis.data.ledger.restores import Restore, RestoredJob, enter_restore
+from sturdis.data.ledger.schedulers import match_schedulers_with_jobs
 from sturdis.model.bullmq.changes import JobChange, merge_events
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue
@@ -247,6 +248,21 @@ def test_receipt_shows_that_a_completed_job_had_run_without_its_data(database, i
     queue.flush()
 
     assert queue.conclude() == ({timestamp: "may_have_run"} if is_exact else {})
+
+
+def test_scheduler_whose_next_job_was_never_read_continues_from_its_finished_job(database):
+    queue = Simulation(database)
+    fields = queue.ledger.build_line_fields(queue.queue)
+    scheduler = SchedulerLine(kind="scheduler", id="tick", next="2000", fields={}, **fields)
+    queue.ledger.add_metadata(queue.queue, scheduler)
+    stored = {"timestamp": "1", "rjk": "tick", "opts": '{"repeat":{"every":1000}}'}
+    queue.report("repeat:tick:1000", "delayed", fields=stored, place="4096000")
+    queue.report("repeat:tick:1000", "completed")
+    queue.flush()
+    match_schedulers_with_jobs(queue.ledger, queue.queue)
+
+    assert queue.conclude() == {"1": "may_have_run"}
+    assert [line.next for line in lines.list_schedulers(queue.ledger, queue.queue)] == ["1000"]
 
 
 def test_running_bull_job_is_lost_if_its_id_is_reused_within_the_read_of_a_flush(database):

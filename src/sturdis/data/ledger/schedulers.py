@@ -40,8 +40,9 @@ def match_schedulers_with_jobs(ledger: Ledger, queue: QueueHistory) -> None:
 
 def _requeue_spent_job(
     ledger: Ledger, queue: QueueHistory, scheduler: SchedulerLine, job: bytes
-) -> None:
-    """Run a job again if its scheduler was deleted before it was read with the next due time."""
+) -> bool:
+    """Run a job again in place of a successor that was never read. Return whether it will."""
+    is_requeued = False
     is_spent = f"id = ? AND state IN {('completed', SUPERSEDED)} AND {_IS_GONE}"
     rows = ledger.select(queue, "serial, scheduler, line, seen", is_spent, job)
     for serial, prefix, content, seen in rows.fetchall():
@@ -53,6 +54,8 @@ def _requeue_spent_job(
         if has_successor or _repeats_forever(decode_job(content)):
             changes = f"was_unsure = state = 'completed', {MAKE_DUE}"
             ledger.update(queue, changes, "serial = ?", b"%d" % scheduler.due_ms, serial)
+            is_requeued = True
+    return is_requeued
 
 
 def _repeats_forever(job: JobLine | None) -> bool:
@@ -73,6 +76,7 @@ def _rewind(ledger: Ledger, queue: QueueHistory, scheduler: SchedulerLine, prefi
     )
     due = job.rpartition(b":")[2]
     # A later time belongs to a replaced schedule, and would postpone the new one.
-    if is_usable and due.isdigit() and int(due) < scheduler.due_ms:
+    is_earlier = due.isdigit() and int(due) < scheduler.due_ms
+    if is_earlier and (is_usable or _requeue_spent_job(ledger, queue, scheduler, job)):
         ledger.add_metadata(queue, replace(scheduler, next=due.decode()))
         ledger.update(queue, MAKE_DUE, "id = ? AND state = ? AND holds_id", due, job, SUPERSEDED)
