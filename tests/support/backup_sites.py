@@ -45,11 +45,7 @@ class BackupEnv:
     def save(self):
         """Save an RDB snapshot and return its path."""
         # SAVE is refused until the server has reaped the child that sent a replica its snapshot.
-        wait_until(
-            lambda: self.server.info("persistence")["rdb_bgsave_in_progress"] == "0",
-            "no snapshot is being sent",
-        )
-        self.server.call("SAVE")
+        wait_until(lambda: self.server.call("SAVE") == b"OK", "a snapshot")
         return shutil.move(self.folder / "live/dump.rdb", self.folder / f"{clock.now_ms()}.rdb")
 
     def restart(self, saved=None, *settings):
