@@ -5,14 +5,18 @@ import re
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from unittest import mock
 
 import pytest
+from msgspec import structs
 
 from sturdis.access.local import clock
 from sturdis.access.metrics import queues
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.observe import key_check
 from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
@@ -96,6 +100,15 @@ def read_stuck_queue_metrics(server: Server) -> dict[str, list[str]]:
     }
 
 
+@contextmanager
+def allow_time_for_key_checks() -> Iterator[None]:
+    """Give `watch` the time limit of `doctor`. Its own would make the findings depend on load."""
+    seconds = key_check.SMALL_SERVER_CHECK_BUDGET.seconds
+    budget = structs.replace(key_check.WATCH_CHECK_BUDGET, seconds=seconds)
+    with mock.patch.object(key_check, "WATCH_CHECK_BUDGET", budget):
+        yield
+
+
 def check_as_watch(url: str) -> Diagnoses:
     session = DoctorSession(error_texts=True)
     with session.collect_samples():
@@ -114,7 +127,11 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
                 assert process.stdout is not None
                 assert process.stdout.readline() == "ready\n"
                 wait_for_incidents(server)
-                with LatencyProxy(server.port, 40) as proxy, ThreadPoolExecutor() as pool:
+                with (
+                    allow_time_for_key_checks(),
+                    LatencyProxy(server.port, 40) as proxy,
+                    ThreadPoolExecutor() as pool,
+                ):
                     urls = (url_of(server), f"redis://{LOOPBACK}:{proxy.port}")
                     # The incidents keep developing, so all four look at the same time.
                     watched = pool.map(check_as_watch, urls)
