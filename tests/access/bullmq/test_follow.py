@@ -49,6 +49,20 @@ def test_follower_reads_each_event_once(server, masters):
     assert read(follower, masters) == [("", [b"3"])]
 
 
+@pytest.mark.parametrize(
+    ("count", "result", "reads"), [(5_000, "", 1), (15_000, "", 2), (3_000, "x" * 1_500, 2)], ids=range(3)
+)
+def test_one_read_takes_a_backlog_up_to_a_limit(server, masters, count, result, reads):
+    follower = EventFollower()
+    follower.follow(MAILS, emit(server, "first"))
+    jobs = [b"%d" % job for job in range(count)]
+    add = ("XADD", MAILS.key("events"), "*", "event", "completed", "returnvalue", result)
+    server.call_all([(*add, "jobId", job) for job in jobs])
+    batches = [batch for _ in range(reads) for batch in follower.read(masters)]
+    assert [batch.has_more for batch in batches] == [True] * (reads - 1) + [False]
+    assert [event.job for batch in batches for event in batch.events] == jobs
+
+
 def test_wait_blocks_until_an_event_without_polling(server, masters):
     with EventFollower() as follower, EventWaiter() as waiter:
         follower.follow(MAILS, emit(server, 1))

@@ -84,13 +84,14 @@ def take_batch(events: Iterable[Event], number: int) -> list[Event]:
     size = 0
     for event in islice(events, number):
         batch.append(event)
-        size += _event_size(event)
+        size += get_event_size(event)
         if size > MAX_BATCH_BYTES and len(batch) > 1:
             break
     return batch
 
 
-def _event_size(event: Event) -> int:
+def get_event_size(event: Event) -> int:
+    """Return the total size of an event's values."""
     return sum(map(len, event.fields.values()))
 
 
@@ -127,7 +128,7 @@ def _read_stream_extent(conn: Connection, key: str) -> StreamExtent:
     oldest, newest = (take_batch(events, 1) for events in _read_ranges(conn, ends))
     reply = None
     size = sum(
-        math.inf if event.is_truncated else _event_size(event) for event in (*oldest, *newest)
+        math.inf if event.is_truncated else get_event_size(event) for event in (*oldest, *newest)
     )
     if size <= MIN_BYTES or size <= budget.reply_limits(conn).batch:  # XINFO returns both events
         (reply,) = budget.send(conn, [("XINFO", "STREAM", key)], size, reads=True)

@@ -201,7 +201,26 @@ class EventFollower(AbstractContextManager["EventFollower"]):
                 continue
             if batch.events or batch.gap:
                 batches.append(batch)
-        return batches
+        return self._add_later_pages(conn, batches, limit)
+
+    def _add_later_pages(
+        self, conn: RedisConnection, first_pages: list[EventBatch], limit: int
+    ) -> list[EventBatch]:
+        """Read ahead in busy streams, before the caller's work on a page lets them be trimmed."""
+        batches = {batch.queue: batch for batch in first_pages}
+        behind = [batch.queue for batch in first_pages if batch.has_more]
+        while behind and _has_room(batches.values(), limit * len(behind)):
+            starts = {queue: previous_stream_id(batches[queue].cursor) for queue in behind}
+            replies = self._xread(conn, self.group_by_slot(behind), starts, limit)
+            behind = []
+            for queue in starts:
+                batch, page = batches[queue], parse(replies.get(queue))
+                if page and page[0].id == batch.cursor:  # or else the next read reports why not
+                    has_more = len(page) == limit
+                    joined = [*batch.events, *page[1:]]
+                    batches[queue] = EventBatch(queue, joined, batch.gap, page[-1].id, has_more)
+                    behind += [queue] * has_more
+        return [*batches.values()]
 
     def _xread(
         self,
@@ -330,6 +349,13 @@ class EventFollower(AbstractContextManager["EventFollower"]):
             if self._bull_queues[queue] == address:
                 self._bull_queues[queue] = None
                 self.interrupted.add(queue)
+
+
+def _has_room(batches: Iterable[EventBatch], more_events: int) -> bool:
+    """Return whether one read can take more events."""
+    read = [event for batch in batches for event in batch.events]
+    fits = len(read) + more_events <= MAX_EVENTS_PER_READ
+    return fits and sum(map(events.get_event_size, read)) < events.MAX_BATCH_BYTES
 
 
 def _is_too_short_to_trim(conn: RedisConnection, queue: Queue, extent: events.StreamExtent) -> bool:

@@ -70,6 +70,7 @@ class JobRelations(ExitStack):
         super().__init__()
         self._database = self.enter_context(temporary_database(SCHEMA, is_shared=True))
         self._lock = Lock()
+        self._is_unused = True
 
     def _execute(self, query: str, *values: object) -> tuple[bytes, ...]:
         # If the disk is full, keep recording without this index. The exports report the error.
@@ -80,9 +81,11 @@ class JobRelations(ExitStack):
     def note(self, db: int, key: bytes, fields: Mapping[str, str], children: Iterable[str]) -> None:
         """Record a job's parent, children and deduplication ID."""
         if "parentKey" in fields or "deid" in fields:
+            self._is_unused = False
             names = (to_bytes(fields.get(name, "")) for name in ("parentKey", "deid"))
             self._execute(_UPSERT_JOB_SQL, db, key, *names, clock.now_ms())
         for child in children:  # a child may finish before it is read
+            self._is_unused = False
             self._execute(_UPSERT_JOB_SQL, db, to_bytes(child), key, None, clock.now_ms())
 
     def load(self, lines: Iterable[bytes], began_ms: int) -> None:
@@ -100,7 +103,7 @@ class JobRelations(ExitStack):
     def lookup(self, db: int, key: bytes) -> tuple[bytes, ...]:
         """Return a job's parent key and deduplication ID, using empty bytes for missing values."""
         query = "SELECT parent, coalesce(deduplication, x'') FROM jobs WHERE db = ? AND key = ?"
-        return self._execute(query, db, key) or (b"", b"")
+        return (b"", b"") if self._is_unused else self._execute(query, db, key) or (b"", b"")
 
     def read(
         self, conn: RedisConnection, readings: EventBatchesByQueue, whole: Container[bytes]

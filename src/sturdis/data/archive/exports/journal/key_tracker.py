@@ -74,6 +74,11 @@ class NamedKeys:
 
     def add(self, suffix: bytes, company: Company, *, is_repeat: bool) -> None:
         """Note a changed key, unless events report all its changes."""
+        if suffix.isdigit():  # most names are a generated ID or its lock
+            self.jobs[suffix] = company
+            return
+        if suffix.removesuffix(b":lock").isdigit():
+            return
         self.needs_poll |= suffix in _POLLED_SUFFIXES
         self.has_counter |= suffix == b"id"
         self.has_unscheduled |= suffix == b"repeat" and bool(company)
