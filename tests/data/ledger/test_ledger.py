@@ -240,7 +240,7 @@ def test_receipt_shows_that_a_completed_job_had_run_without_its_data(database, i
     receipt = Restore(
         time_ms=next(queue.clock),
         may_include=lambda *_job: True,
-        is_selection_exact=is_exact,
+        shows_empty_runs=is_exact,
         is_of_new_loss=True,
         is_erased=True,
     )

@@ -21,6 +21,7 @@ from sturdis.data.ledger.table import (
     SUPERSEDED,
     TERMINAL_STATES,
     Ledger,
+    build_id_condition,
 )
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.changes import JobChange
@@ -69,8 +70,8 @@ def drop_passing_jobs(
     for change in changes:
         (passing if change.added and _needs_no_row(ledger, change) else others).add(change.id)
     passing -= others
-    ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in passing)
-    known = ledger.select(queue, "id", f"id IN ({ids})") if passing else ()
+    is_passing = build_id_condition(map(to_bytes, passing))
+    known = ledger.select(queue, "id", is_passing) if passing else ()
     passing.difference_update(to_text(job) for (job,) in known)
     queue.passed += len(passing)
     return [change for change in changes if change.id not in passing]

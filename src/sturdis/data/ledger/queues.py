@@ -99,6 +99,8 @@ class QueueHistory:
     cleaned: int = 0
     """The number of jobs that `clean` has removed. Its event lists no job IDs."""
     has_dataless_jobs: bool = False
+    has_empty_runs: bool = False
+    """Whether a restore has found the job that ran without its data."""
     unread_jobs: deque[set[str]] = field(default_factory=lambda: deque(maxlen=_READS_PER_KEY))
     """The IDs of the new jobs that were gone before they were read, in the last such reads."""
     unread_step: int = -1

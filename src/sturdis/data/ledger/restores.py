@@ -9,7 +9,13 @@ from sturdis.access.bullmq import export_format, rules
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine
 from sturdis.data.ledger import lines
 from sturdis.data.ledger.queues import QueueHistory, RestoreSighting
-from sturdis.data.ledger.table import IS_UNFINISHED, NOT_DELETED, SUPERSEDED, Ledger
+from sturdis.data.ledger.table import (
+    IS_UNFINISHED,
+    NOT_DELETED,
+    SUPERSEDED,
+    Ledger,
+    build_id_condition,
+)
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.identity import list_job_ids
 from sturdis.model.bullmq.text import to_bytes
@@ -35,8 +41,8 @@ class Restore(Struct, kw_only=True):
     jobs: Sequence[RestoredJob] = ()
     may_include: Callable[[bytes, bytes], bool] | None = None
     """Selects the jobs by ID and timestamp, if they are not listed."""
-    is_selection_exact: bool = False
-    """Whether `may_include` selects only the jobs that were written as unfinished."""
+    shows_empty_runs: bool = False
+    """Whether a completed job is only among these if the restore found that it had no data."""
     event: str = ""
     """The queue's last event at that time. It shows which events and holes came later."""
     counter: int = 0
@@ -75,10 +81,9 @@ def enter_restore(ledger: Ledger, queue: QueueHistory, restore: Restore) -> set[
     """Record a restore at the current step, and return the open losses that it has jobs of."""
     ledger.advance()  # for a deletion that is only proven later
     step = ledger.advance()
+    reopen_empty_runs(ledger, queue, restore)
     jobs = restore.jobs
     if restore.may_include:
-        if restore.is_selection_exact and not queue.is_bull:
-            _reopen_empty_runs(ledger, queue, restore.may_include)
         # Without a hole, nothing shows which of the jobs were already lost.
         last_step = queue.holes[-1].step if queue.holes else step
         condition = f"timestamp NOT NULL AND (is_lost OR ({IS_UNFINISHED} AND seen < ?))"
@@ -99,14 +104,24 @@ def enter_restore(ledger: Ledger, queue: QueueHistory, restore: Restore) -> set[
     return {row.loss for row in rows if row.loss is not None}
 
 
-def _reopen_empty_runs(
-    ledger: Ledger, queue: QueueHistory, is_written: Callable[[bytes, bytes], bool]
-) -> None:
-    """Take back the end of each job that a restore has found to have run without its data."""
+def reopen_empty_runs(ledger: Ledger, queue: QueueHistory, restore: Restore) -> None:
+    """Take back the end of each job that a restore has found to have run without its data.
+
+    The restore has overwritten the stub, so nothing else shows this.
+    """
+    if queue.is_bull or not restore.shows_empty_runs:
+        return
     has_ended = "state = 'completed' AND changed AND line NOT NULL AND NOT restored_ms"
-    rows = ledger.select(queue, "serial, id, timestamp", has_ended).fetchall()
-    for serial in (serial for serial, *job in rows if is_written(*job)):
-        ledger.update(queue, "state = 'waiting', was_unsure = 1", "serial = ?", serial)
+    unfinished = (job for job in restore.jobs if job.state != "completed")
+    written = {(job_id, job.timestamp) for job in unfinished for job_id in list_job_ids(*job[:2])}
+    if not restore.may_include:
+        has_ended += f" AND {build_id_condition(job for job, _timestamp in written)}"
+    rows = ledger.select(queue, "serial, event, id, timestamp", has_ended).fetchall()
+    for serial, event, *job in rows:
+        is_written = restore.may_include(*job) if restore.may_include else (*job,) in written
+        if is_written and event_sort_key(event) <= restore.position:
+            ledger.update(queue, "state = 'waiting', was_unsure = 1", "serial = ?", serial)
+            queue.has_empty_runs = True
 
 
 def _enter_job(

@@ -352,6 +352,12 @@ class Ledger:
         ]
 
 
+def build_id_condition(jobs: Iterable[bytes]) -> str:
+    """Return SQL for the jobs with any of these IDs. SQLite limits the number of parameters."""
+    literals = (f"x'{job.hex()}'" for job in jobs)
+    return f"id IN ({', '.join(literals)})"
+
+
 def decode_job(content: bytes | None) -> JobLine | None:
     """Decode the `line` column, which is empty if the job was never read."""
     job = export_format.decode(content, "the ledger") if content else None

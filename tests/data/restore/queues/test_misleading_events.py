@@ -20,6 +20,7 @@ from sturdis.data.archive.exports.journal.recorder import (
     JournalRecorder,
     PollIntervals,
 )
+from sturdis.data.archive.exports.review import run as review
 from sturdis.errors import TargetError
 from tests.data.restore.live.deployment import Deployment
 from tests.support.backup_sites import HOUR_MS, ExportsEnv, build_add_script, build_finish_script
@@ -44,15 +45,51 @@ def list_missing(url, location):
     return {job: group["ran"] for group in groups for job in group["ids"]}
 
 
-@pytest.mark.parametrize("has_stub", [True, False])
-def test_job_whose_id_a_drain_leaves_in_the_list_is_missing(env, has_stub):
+def add_jobs_before_a_scheduled_one(env):
     env.app(build_add_script("mails", 3))
     env.app("await queue('mails').upsertJobScheduler('tick', { pattern: '0 0 1 7 *' });")
     env.app("await queue('mails').promoteJobs();")
+
+
+def drain_and_run_the_remaining_id(env):
+    env.app(build_finish_script("mails", 1) + "await queue('mails').drain();")
+    assert env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
+    env.app(build_finish_script("mails", 1))
+
+
+@pytest.mark.parametrize("second_loss", ["none", "restart", "obliterate"])
+def test_job_that_ran_without_data_survives_a_restore_during_an_export(
+    env, monkeypatch, second_loss
+):
+    add_jobs_before_a_scheduled_one(env)
+    first = env.export()
+    drain_and_run_the_remaining_id(env)
+    compare = review.compare_with_export
+
+    def restore_and_compare(*args):
+        env.restore_losses()
+        return compare(*args)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(review, "compare_with_export", restore_and_compare)
+        second = env.export(first)
+    assert env.server.call("HEXISTS", "bull:mails:2", "timestamp") == 1
+    if second_loss == "restart":
+        env.restart()
+    elif second_loss == "obliterate":
+        env.app(OBLITERATE)
+    env.export(second)
+
+    missing = list_missing(env.url, env.address).keys() & {"1", "2", "3"}
+    assert missing == (set() if second_loss == "none" else {"2", "3"})
+    assert bool(env.losses()) == bool(missing)
+
+
+@pytest.mark.parametrize("has_stub", [True, False])
+def test_job_whose_id_a_drain_leaves_in_the_list_is_missing(env, has_stub):
+    add_jobs_before_a_scheduled_one(env)
     with env.backed_up():
-        env.app(build_finish_script("mails", 1) + "await queue('mails').drain();")
-        assert env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
-        env.app(build_finish_script("mails", 1))
+        drain_and_run_the_remaining_id(env)
         if not has_stub:
             env.app("await queue('mails').add('job', {}, { removeOnComplete: 0 });")
             env.server.call("DEL", "bull:mails:2", "bull:mails:completed")

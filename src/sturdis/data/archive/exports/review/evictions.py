@@ -86,7 +86,7 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
                     ledger.update(queue, "state = 'waiting', presence = ''", "serial = ?", serial)
                 if stubs:  # the same eviction can have taken a scheduler
                     queue.unscheduled.clear()
-                elif not evictions:
+                elif not (evictions or queue.has_empty_runs):
                     _doubt_drained_job(ledger, queue, traceless[queue.name], conn, live_queue)
             if evictions:
                 _mark_evicted_failures(ledger, queue, conn, live_queue)

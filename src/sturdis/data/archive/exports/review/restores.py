@@ -5,10 +5,11 @@ A flush or a restart erases those records. Only the receipt in the backup then s
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 
 from sturdis.access.bullmq import history
+from sturdis.access.bullmq.export_format import ORPHANED
 from sturdis.access.bullmq.history import RestoredBatch
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import ExportQueueState
@@ -19,7 +20,12 @@ from sturdis.data.archive.records.losses import RestoreMarkers, parse_restore_ma
 from sturdis.data.archive.records.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger.queues import QueueHistory
-from sturdis.data.ledger.restores import Restore, RestoredJob, enter_restore
+from sturdis.data.ledger.restores import (
+    Restore,
+    RestoredJob,
+    enter_restore,
+    reopen_empty_runs,
+)
 from sturdis.data.ledger.table import SUPERSEDED
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.identity import get_original_id
@@ -73,7 +79,9 @@ class RestoreFinder:
     def find(self, queue: QueueHistory) -> list[Restore]:
         """Return the restores whose place among a queue's events is known."""
         records = self._read(queue)
-        restores = [*self._iter_batches(queue, records), *self._iter_repairs(records)]
+        last_ms, _is_complete = self._find_last_batch(queue, records)
+        batches = self._iter_batches(queue, records, lambda time_ms: time_ms <= last_ms)
+        restores = [*batches, *self._iter_repairs(records)]
         deletions = history.parse_deletions(records.markers, self._period.ledger.file)
         restores += (Restore(time_ms=time_ms, has_found_deletion=True) for time_ms, _ in deletions)
         self._period.was_eviction_restored |= any(kind == "eviction" for _, kind in deletions)
@@ -96,7 +104,10 @@ class RestoreFinder:
     def enter_untimed(self, queue: QueueHistory, now_ms: int) -> None:
         """Enter what the markers say without a time. Call this after the queue's last event."""
         records, ledger = self._read(queue), self._period.ledger
-        _last_ms, is_complete = self._find_last_batch(queue, records)
+        last_ms, is_complete = self._find_last_batch(queue, records)
+        # The next period enters these batches, but only has the jobs that were lost in this one.
+        for restore in self._iter_batches(queue, records, lambda time_ms: time_ms > last_ms):
+            reopen_empty_runs(ledger, queue, restore)
         for file, losses in self._list_files(queue).items():
             if is_complete and f"from@{file}".encode() in records.markers:
                 self._losses.record_finished_restore(queue.name, losses)
@@ -132,6 +143,10 @@ class RestoreFinder:
         now = self._census.get(queue.name) if self._census else None
         if now is None or self._receipts or self._losses.list_loaded(queue.name):
             return True
+        # A restore since the start of the census can have overwritten a stub.
+        may_have_stubs = now.counts.get(ORPHANED) or self._period.may_have_evicted_jobs
+        if may_have_stubs or not now.progress.has_marks_of(now.before):
+            return True
         return bool(now.before.marks) and not (
             exported and now.before.has_marks_of(exported.before)
         )
@@ -143,16 +158,18 @@ class RestoreFinder:
             files[loss.file].append(loss.export_ms)
         return files
 
-    def _iter_batches(self, queue: QueueHistory, records: "_QueueRecords") -> Iterator[Restore]:
+    def _iter_batches(
+        self, queue: QueueHistory, records: "_QueueRecords", is_selected: Callable[[int], bool]
+    ) -> Iterator[Restore]:
         files = self._list_files(queue)
-        last_ms, is_complete = self._find_last_batch(queue, records)
+        _last_ms, is_complete = self._find_last_batch(queue, records)
         exported = self._period.feeds[queue.name].exported
         exported_ms = exported.before.restored_ms if exported else self._period.base.time_ms
         all_losses = [loss.export_ms for loss in self._losses.list_loaded(queue.name)]
-        for batch in records.batches:
+        for batch in (batch for batch in records.batches if is_selected(batch.time_ms)):
             # An export that is stored during a restore gives the same jobs another file.
             is_other_file = batch.file not in files
-            if batch.time_ms > last_ms or (is_other_file and batch.time_ms <= exported_ms):
+            if is_other_file and batch.time_ms <= exported_ms:
                 continue
             # A staged job has no place until its merge ends, which may be after the census.
             merged = records.find_restored_jobs(batch.file) if is_complete else ()
@@ -169,6 +186,7 @@ class RestoreFinder:
                 losses=files.get(batch.file, all_losses),
                 is_of_new_loss=is_other_file or batch.file == self._period.ledger.file,
                 knows_ids=True,
+                shows_empty_runs=batch.file == self._period.ledger.file,
             )
 
     def _find_last_batch(self, queue: QueueHistory, records: "_QueueRecords") -> tuple[float, bool]:
@@ -201,7 +219,7 @@ class RestoreFinder:
         return Restore(
             time_ms=receipt.time_ms,
             may_include=lambda job, timestamp: part.may_have_job(job, as_int(timestamp)),
-            is_selection_exact=part.jobs is not None,
+            shows_empty_runs=part.jobs is not None,
             event=part.event,
             losses=[loss.export_ms for loss in losses if self._losses.get_base_ms(loss) in period],
             is_of_new_loss=self._period.base.time_ms in period,
