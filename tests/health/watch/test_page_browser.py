@@ -115,6 +115,20 @@ def test_first_screen_has_status_totals_and_queues(chromium, watcher, url, viewp
         assert tab.errors == []
 
 
+def test_timeline_labels_fit_on_a_phone(chromium, watcher, url):
+    watcher.view = make_view(replace(make_problem(1), queue="long" * 14), make_problem(2))
+    with browser.visit(chromium, url, browser.PHONE, color_scheme="dark") as tab:
+        timeline = tab.page.locator("figure", has_text="Timeline")
+        edge = timeline.evaluate("figure => figure.getBoundingClientRect().right")
+        labels = timeline.locator(".name")
+        ends = labels.evaluate_all("all => all.map(l => l.getBoundingClientRect().right)")
+        assert max(ends) <= edge
+        assert labels.evaluate_all("all => all.every(l => l.scrollWidth <= l.clientWidth)")
+        assert labels.all_text_contents() == [
+            f"{finding.queue_label}: {finding.what}" for finding in watcher.view.findings
+        ]
+
+
 def test_row_that_moves_stays_open_focused_and_selected(chromium, watcher, url):
     watcher.view = make_view(make_problem(7))
     with browser.visit(chromium, url, permissions=["clipboard-read"]) as tab:

@@ -16,8 +16,8 @@ VIEWBOX_WIDTH = 1000
 TICK_SECONDS_BY_SPAN = {HOUR: 900, DAY: 6 * HOUR, WEEK: DAY}
 """Tick interval in seconds for each time span."""
 
-# Heights in pixels of a timeline lane (including its label) and the bar inside it.
-LANE_HEIGHT = 28
+# Heights in pixels of a timeline lane and the bar inside it.
+LANE_HEIGHT = 10
 BAR_HEIGHT = 5
 
 Points = Sequence[tuple[float, float | None]]
@@ -121,21 +121,16 @@ def _build_segments(
 
 def render_timeline(axis: TimeAxis, lanes: Mapping[str, Sequence[TimelineMark]]) -> str:
     """Render a timeline with a labeled lane for each kind of mark."""
-    shapes = []
-    names = []
-    for number, (name, marks) in enumerate(lanes.items(), 1):
-        top = number * LANE_HEIGHT - BAR_HEIGHT - 3
-        shapes.append(
-            pages.svg_band(
-                kind="track", left=0, right=VIEWBOX_WIDTH, top=top, height=BAR_HEIGHT, title=name
-            )
+    rows = []
+    for name, marks in lanes.items():
+        track = pages.svg_band(
+            kind="track", left=0, right=VIEWBOX_WIDTH, top=1, height=BAR_HEIGHT, title=name
         )
-        shapes += _render_bands(axis, marks, kind=" lane", top=top, height=BAR_HEIGHT)
-        names.append(f'<text class="name" y="{top - 5}">{pages.escape_text(name)}</text>')
-    height = LANE_HEIGHT * len(lanes) + 4
-    return _render_svg(
-        "Incidents and events", height, _render_plot_area(axis, height, shapes) + "".join(names)
-    )
+        bands = _render_bands(axis, marks, kind=" lane", top=1, height=BAR_HEIGHT)
+        bar = _render_svg(name, LANE_HEIGHT, _render_plot_area(axis, LANE_HEIGHT, (track, *bands)))
+        # The label is HTML, because SVG text does not wrap.
+        rows.append(f'<p class="name">{pages.escape_text(name)}</p>{bar}')
+    return f"<div>{''.join(rows)}{render_time_labels(axis)}</div>"
 
 
 def render_time_labels(axis: TimeAxis) -> str:

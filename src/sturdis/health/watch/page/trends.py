@@ -12,7 +12,7 @@ from sturdis.health.watch.page import charts, markup, scales
 from sturdis.health.watch.page.charts import TimeAxis, TimelineMark
 from sturdis.health.watch.page.queues import format_memory_usage
 from sturdis.health.watch.view import WatchView
-from sturdis.text.units import format_duration, human_bytes, truncate
+from sturdis.text.units import format_duration, human_bytes
 
 MAX_LANES = 8
 
@@ -79,11 +79,7 @@ class TrendCharts(NamedTuple):
         lanes = self._build_incident_lanes() | self._build_backup_lane()
         if not lanes:
             return ""
-        chart = (
-            f"<div>{charts.render_timeline(self.axis, lanes)}"
-            f"{charts.render_time_labels(self.axis)}</div>"
-        )
-        return _render_figure("Timeline", "", "", chart)
+        return _render_figure("Timeline", "", "", charts.render_timeline(self.axis, lanes))
 
     def _build_incident_lanes(self) -> dict[str, list[TimelineMark]]:
         groups: dict[str, list[TimelineMark]] = {}
@@ -94,7 +90,7 @@ class TrendCharts(NamedTuple):
         lanes = {}
         for what, group in groups.items():
             first, *others = {mark.queue_label for mark in group}
-            queue_label = f"{len(others) + 1:,} queues" if others else truncate(first, 40)
+            queue_label = f"{len(others) + 1:,} queues" if others else first
             lanes[f"{queue_label}: {what}" if queue_label else what] = group
         return lanes
 
