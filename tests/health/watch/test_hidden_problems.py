@@ -15,6 +15,8 @@ from sturdis.health.watch.observe.event_reader import check_bull_events
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.target import TargetRequest
+from sturdis.text.iso_times import format_utc
+from tests.health.watch.dashboard import render_page, texts
 from tests.health.watch.watchers import find_problems, make_watcher, start_app
 from tests.support.examining import SETTINGS
 from tests.support.faults import url_of
@@ -118,11 +120,15 @@ def test_delayed_job_from_before_the_first_check_satisfies_runs_every(server, tm
             assert watcher.run_check().activity["bull:mails"].names["report"].completed == 1
 
 
-def test_queue_that_has_always_failed_often_gets_one_alert_and_is_not_green(server, tmp_path):
+def fail_every_third_job(server):
     make_idle_queue(server, "mails", 1)
     for _batch in range(40):
         run_jobs(server, "mails", 2)
         run_jobs(server, "mails", 1, end="failed")
+
+
+def test_queue_that_has_always_failed_often_gets_one_alert_and_is_not_green(server, tmp_path):
+    fail_every_third_job(server)
     sent = []
     for _restart in range(2):
         with make_watcher(server, tmp_path) as watcher:
@@ -131,6 +137,34 @@ def test_queue_that_has_always_failed_often_gets_one_alert_and_is_not_green(serv
                 sent += (notice.kind for notice in view.notices if notice.finding.queue)
                 assert [finding.id for finding in view.unalerted] == ["jobs.failing"]
     assert sent == ["event"]
+
+
+def test_states_no_duration_for_a_digest_entry(server, tmp_path):
+    with make_watcher(server, tmp_path) as watcher:
+        watcher.run_check()
+        make_idle_queue(server, "mails", 1)
+        watcher.run_check()
+        run_jobs(server, "mails", 1, end="failed")
+        root = render_page(watcher.run_check())
+    assert texts(root, ".//section[@id='unusual']//summary") == [
+        "minor bull:mails: jobs failed after all attempts"
+    ]
+
+
+def test_dates_evidence_that_an_earlier_check_collected(server, tmp_path):
+    def check():
+        return texts(render_page(watcher.run_check()), ".//section[@id='problems']//dd")
+
+    make_idle_queue(server, "mails", 1)
+    with make_watcher(server, tmp_path, expect=["mails:failures=none"]) as watcher:
+        check()
+        run_jobs(server, "mails", 2, end="failed")
+        evidence = check()[0]
+        assert evidence == watcher.view.findings[0].seen
+        dated = f"{evidence} (as of {format_utc(watcher.view.at)})"
+        assert dated in check()
+        server.kill()
+        assert dated in check()
 
 
 def test_rate_is_not_called_usual_while_one_job_name_has_all_the_failures(server, tmp_path):

@@ -10,6 +10,7 @@ from sturdis.data.archive import layout
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.process import lease
 from sturdis.data.archive.status.overview import BackupOverview
+from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.health.doctor.diagnosis import Diagnoses
 from sturdis.health.doctor.notes import Note
 from sturdis.health.watch.observe import backup
@@ -17,6 +18,7 @@ from sturdis.health.watch.run import Watcher
 from sturdis.health.watch.settings import WatchSettings
 from sturdis.health.watch.view import WatchView
 from sturdis.model.target import TargetRequest
+from sturdis.text.iso_times import format_utc
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.health.watch.dashboard import NOW, render_page, texts
 from tests.support.running import sturdis
@@ -56,6 +58,22 @@ def read_summary(view):
 def test_shows_each_backup_state(overview, expected):
     archive = backup.summarize_deployed_backup(Diagnoses("shop", [], [], backup=overview), NOW)
     assert read_summary(WatchView("shop", 60, NOW, archive=archive)) == expected
+
+
+@pytest.mark.parametrize(
+    ("overview", "expected"),
+    [
+        (BackupOverview(lag_bytes=0), "{0} onward (last listed 4m ago)"),
+        (BackupOverview(lag_bytes=0, fault_codes=("no_archiver",)), "{0} to {0}"),
+        (None, "{0} to {0}"),
+    ],
+)
+def test_newest_range_has_no_end_while_the_backup_is_running(overview, expected):
+    start = NOW - 240
+    chain = ArchivedChain("c", start * 1000, start * 1000, ("a", "a"), "h", "s", 1, 0, 1)
+    archive = backup.ArchiveView("/backup", start, [chain], overview=overview)
+    root = render_page(WatchView("shop", 60, NOW, archive=archive))
+    assert texts(root, ".//section[@id='backup']//td")[1] == expected.format(format_utc(start))
 
 
 def test_says_that_there_is_no_backup_only_after_a_check():

@@ -63,6 +63,11 @@ def test_problem_that_has_ended_is_not_counted_while_its_alert_stays_open():
     assert queue_table(root)["bull:a"]["Status"] == "ok"
 
 
+def test_duration_ends_at_the_last_check():
+    root = render_page(replace(HEALTHY, at=NOW - HOUR + 180, findings=[problem()]))
+    assert texts(root, ".//summary/small") == ["for 3m"]
+
+
 def test_open_loss_is_listed_once_and_marks_its_queues(tmp_path):
     losses = (BackedUpLoss("loss", NOW - 60, ("bull:a", ""), "flush", 5),)
     history = HistoryDatabase(tmp_path / "history.db", 60)

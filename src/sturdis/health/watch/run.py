@@ -286,6 +286,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             unalerted=self._find_unalerted(
                 round_, [entry.finding for entry in tracked if not entry.ended_at]
             ),
+            evidence_times=self._date_evidence(tracked, round_.at),
             expected_commands=self._estimate_command_count(round_, commands),
         )
         is_protected = not self._settings.backup_process or protection.is_backup_healthy(tracked)
@@ -541,6 +542,15 @@ class Watcher(AbstractContextManager["Watcher"]):
         problems = (*self._doctor_problems, *round_.suspected) if round_.masters else ()
         unignored = (finding for finding in problems if not self._is_ignored(finding))
         return safety_net.exclude_alerted(unignored, alerts)
+
+    def _date_evidence(
+        self, tracked: Sequence[tracking.TrackedFinding], now: float
+    ) -> dict[Diagnosis, float]:
+        """Date each finding. A queue's finding may be carried over, so it is new if it changed."""
+        times = dict.fromkeys(self._doctor_problems, now)
+        times |= {entry.finding: entry.seen_at for entry in tracked}
+        earlier = self.view.evidence_times
+        return times | {old: earlier[old] for old in times if old.queue and old in earlier}
 
     def _estimate_command_count(self, round_: CheckRound, commands: int) -> int:
         """Estimate the commands per check, based on the first check that reaches the server."""

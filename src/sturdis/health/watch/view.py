@@ -57,5 +57,7 @@ class WatchView(Struct, frozen=True):
     """Problems that `doctor` would report now, but that have not raised an alert."""
     ended: Mapping[Diagnosis, float] = {}
     """The open findings that a check has ruled out, with the time of that check."""
+    evidence_times: Mapping[Diagnosis, float] = {}
+    """The time of the check that collected each finding's evidence."""
     expected_commands: int = 0
     """The estimated average number of commands per check, or 0 until the server responds."""

@@ -114,7 +114,7 @@ class _DashboardRenderer:
         self._axis = TimeAxis(now, span, view.every or DEFAULT_INTERVAL_SECONDS)
         events_and_endings = []
         self._resolutions: deque[Notice] = deque(maxlen=QUEUES_PER_PAGE)
-        ends = dict.fromkeys(health.problems, now) | health.ended
+        ends = dict.fromkeys(health.problems, view.at or now) | health.ended
         marks = [
             build_mark(finding, end) for finding, end in ends.items() if self._should_show(finding)
         ]
@@ -255,9 +255,13 @@ class _DashboardRenderer:
         visible = [problem for problem in self._health.problems if self._should_show(problem)]
         if self._queue:
             return findings.render_finding_rows(
-                visible, self._health.note, self._max_items, is_open=True
+                visible,
+                self._health.note,
+                self._max_items,
+                evidence=self._health.format_evidence,
+                is_open=True,
             )
-        return findings.render_problems(visible, self._health.note, self._max_items)
+        return findings.render_problems(visible, self._health, self._max_items)
 
     def _render_minor_findings(self) -> Iterator[str]:
         for name, title, group in (

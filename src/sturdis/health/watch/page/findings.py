@@ -8,6 +8,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice, format_group_title, get_finding_key, get_group_key
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import markup
+from sturdis.health.watch.page.status import HealthSummary
 from sturdis.health.watch.rounds import is_check_overdue
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.explanation import (
@@ -30,8 +31,7 @@ MAX_VISIBLE_ROWS = 3
 """Number of rows shown before a list is collapsed, to keep the queues above the fold."""
 
 
-NoteFormatter = Callable[[Diagnosis], str]
-"""Returns the text at the end of a finding's row, such as its age."""
+FindingFormatter = Callable[[Diagnosis], str]
 
 
 def render_advice(do: str) -> str:
@@ -59,7 +59,7 @@ def _render_command(command: str) -> str:
 
 
 def render_problems(
-    findings: Sequence[Diagnosis], note: NoteFormatter, limit: int | None
+    findings: Sequence[Diagnosis], health: HealthSummary, limit: int | None
 ) -> Iterator[str]:
     """Yield HTML rows for current problems. `findings` must be sorted most severe first."""
     groups = _group_findings(findings)
@@ -71,7 +71,8 @@ def render_problems(
     label = pluralize(len(collapsed), "more problem")
     if server_count := sum(not finding.queue_label for finding in collapsed):
         label += f", including {pluralize(server_count, 'server problem')}"
-    rows = render_finding_rows((finding for group in groups for finding in group), note, limit)
+    ordered = (finding for group in groups for finding in group)
+    rows = render_finding_rows(ordered, health.note, limit, evidence=health.format_evidence)
     return render_collapsed_list("problems", list(rows), label)
 
 
@@ -91,9 +92,10 @@ def _group_findings(findings: Iterable[Diagnosis]) -> list[list[Diagnosis]]:
 
 def render_finding_rows(
     findings: Iterable[Diagnosis],
-    note: NoteFormatter,
+    note: FindingFormatter,
     limit: int | None,
     *,
+    evidence: FindingFormatter = lambda finding: finding.explanation.seen,
     scope: str = "",
     is_open: bool = False,
 ) -> Iterator[str]:
@@ -103,12 +105,14 @@ def render_finding_rows(
         findings: The findings, in display order.
         note: Returns the text shown at the end of a row.
         limit: Maximum number of queues per shared row, or None for no limit.
+        evidence: Returns the text shown as a finding's evidence.
         scope: Distinguishes these rows from other rows for the same findings.
         is_open: Whether the rows are initially expanded.
     """
     for group in _group_findings(findings):
         rows = [
-            _render_row(finding, note(finding), scope, is_open=is_open) for finding in group[:limit]
+            _render_row(finding, note(finding), evidence(finding), scope, is_open=is_open)
+            for finding in group[:limit]
         ]
         if len(group) == 1:
             yield from rows
@@ -131,12 +135,12 @@ def render_finding_rows(
         yield markup.render_expandable(identity, f"{rank} group", summary, rows, is_open=is_open)
 
 
-def _render_row(finding: Diagnosis, note: str, scope: str, *, is_open: bool) -> str:
+def _render_row(finding: Diagnosis, note: str, evidence: str, scope: str, *, is_open: bool) -> str:
     rank = finding.severity.value
     summary = _render_summary(
         markup.render_tag(rank, rank), finding.queue_label or finding.node, finding.what, note
     )
-    details = _render_definition_list(_iter_finding_details(finding))
+    details = _render_definition_list(_iter_finding_details(finding, evidence))
     return markup.render_expandable(
         scope + get_finding_key(finding), rank, summary, details, is_open=is_open
     )
@@ -149,9 +153,9 @@ def _render_summary(tag: str, subject: str, what: str, note: str) -> str:
     return f'{tag} <span class="title">{title}</span> <small>{escape_text(note)}</small>'
 
 
-def _iter_finding_details(finding: Diagnosis) -> Iterator[tuple[str, str]]:
+def _iter_finding_details(finding: Diagnosis, evidence: str) -> Iterator[tuple[str, str]]:
     explanation = finding.explanation
-    yield "Evidence", escape_text(explanation.seen)
+    yield "Evidence", escape_text(evidence)
     yield "Explanation", escape_text(explanation.impact)
     for label, causes in group_causes(explanation.causes):
         text = "\n".join(f"- {cause}" for cause in causes) if causes[1:] else f"{causes[0]}."
@@ -214,7 +218,11 @@ def render_resolutions(notices: Sequence[Notice]) -> Iterator[str]:
 def render_backup(view: ArchiveView, now: float) -> Iterator[str]:
     """Yield HTML for the restorable ranges, the last restore test and recent data losses."""
     yield pages.key_value_table(
-        (("Location", view.address), *_describe_ranges(view), *_describe_backup_checks(view, now))
+        (
+            ("Location", view.address),
+            *_describe_ranges(view, now),
+            *_describe_backup_checks(view, now),
+        )
     )
     missing_first = sorted(view.accidents, key=lambda loss: not loss.is_missing)
     for loss in missing_first[:MAX_BACKUP_ROWS]:
@@ -236,7 +244,7 @@ def render_backup(view: ArchiveView, now: float) -> Iterator[str]:
     yield from (f"<p>{render_advice(hint)}</p>" for hint in hints)
 
 
-def _describe_ranges(view: ArchiveView) -> Iterator[tuple[str, str]]:
+def _describe_ranges(view: ArchiveView, now: float) -> Iterator[tuple[str, str]]:
     if times := [time_ms / 1000 for time_ms in view.exports]:
         yield (
             "Exports",
@@ -244,17 +252,20 @@ def _describe_ranges(view: ArchiveView) -> Iterator[tuple[str, str]]:
         )
         if gap := max(pairwise(times), key=lambda pair: pair[1] - pair[0], default=None):
             yield "Longest gap", _format_gap(*gap)
+    overview = view.overview
+    is_running = overview and overview.lag_bytes is not None and not overview.fault_codes
     end = None
     for chain in view.chains[-MAX_BACKUP_ROWS:]:
         start = chain.begin_ms / 1000
         if end is not None and start > end:
             yield "Gap", _format_gap(end, start)
         end = chain.end_ms / 1000
+        until = f"to {format_utc(end)}"
+        # The ranges are cached, so a running backup has already passed the end of the newest.
+        if is_running and chain is view.chains[-1] and not chain.problems:
+            until = f"onward (last listed {format_duration(now - view.at)} ago)"
         name = "Damaged" if chain.problems else "Restorable"
-        yield (
-            name,
-            "; ".join((f"{format_utc(start)} to {format_utc(end)}", *chain.problems)),
-        )
+        yield name, "; ".join((f"{format_utc(start)} {until}", *chain.problems))
     if not (view.exports or view.chains or view.error):
         yield "Restorable", "nothing"
 

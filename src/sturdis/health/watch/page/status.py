@@ -87,12 +87,22 @@ class HealthSummary:
         )
 
     def note(self, finding: Diagnosis) -> str:
-        """Return how long a finding has lasted, or why it is not a confirmed alert."""
+        """Return how long a finding was seen to last, or why it is not a confirmed alert."""
         if finding in self._unalerted:
             return NO_ALERT_NOTE
         if finding in self._view.unconfirmed:
             return UNCONFIRMED_NOTE
-        return f"for {format_duration(self._now - finding.since)}" if finding.since else ""
+        # A digest entry is not ongoing: its `since` can be the start of the digest's period.
+        if finding.since and self._view.at and finding not in self._view.unusual:
+            return f"for {format_duration(self._view.at - finding.since)}"
+        return ""
+
+    def format_evidence(self, finding: Diagnosis) -> str:
+        """Return a finding's evidence, with its time unless the last check collected it."""
+        at = self._view.evidence_times.get(finding)
+        if at and at != self._view.at:
+            return f"{finding.seen} (as of {format_utc(at)})"
+        return finding.seen
 
     def get_overall_status(self) -> DashboardStatus:
         view = self._view
