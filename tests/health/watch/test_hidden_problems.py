@@ -3,6 +3,7 @@
 import json
 import socket
 import threading
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -11,6 +12,8 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.run import doctor
 from sturdis.health.probe.evaluation import ProbeStatus
 from sturdis.health.probe.run import probe
+from sturdis.health.watch.history import HOUR
+from sturdis.health.watch.notify.silence import request_silence
 from sturdis.health.watch.observe.event_reader import check_bull_events
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
@@ -137,6 +140,18 @@ def test_queue_that_has_always_failed_often_gets_one_alert_and_is_not_green(serv
                 sent += (notice.kind for notice in view.notices if notice.finding.queue)
                 assert [finding.id for finding in view.unalerted] == ["jobs.failing"]
     assert sent == ["event"]
+
+
+def test_alert_for_a_usual_failure_rate_is_sent_when_a_silence_ends(server, tmp_path):
+    def check_twice(silenced_until):
+        with make_watcher(server, tmp_path) as watcher:
+            request_silence(watcher.folder.path, silenced_until)
+            notices = (*watcher.run_check().notices, *watcher.run_check().notices)
+        return [(notice.kind, notice.finding.id) for notice in notices if notice.finding.queue]
+
+    fail_every_third_job(server)
+    assert check_twice(time.time() + HOUR) == []
+    assert check_twice(0) == [("event", "jobs.failing")]
 
 
 def test_states_no_duration_for_a_digest_entry(server, tmp_path):

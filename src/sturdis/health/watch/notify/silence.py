@@ -6,6 +6,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from sturdis.errors import DataError, FormatError
+from sturdis.health.watch.alerting.safety_net import USUAL_RATE_VARIANT
 from sturdis.health.watch.alerting.tracking import TrackedFinding
 from sturdis.health.watch.notices import Notice, NoticeKind, is_problem
 from sturdis.health.watch.outcomes import OUTCOME_POSSIBLE_LOSS
@@ -65,7 +66,9 @@ def build_catch_up_notices(
     for notice in withheld:
         key = notice.key
         if notice.kind in ("event", "digest", "ready"):
-            notices += [notice] if notice.lost_jobs or notice.kind != "event" else []
+            # A restart is expected during maintenance. A queue's usual failure rate outlasts it.
+            is_lasting = notice.lost_jobs or notice.finding.variant == USUAL_RATE_VARIANT
+            notices += [notice] if is_lasting or notice.kind != "event" else []
             continue
         is_new.setdefault(key, notice.kind in ("problem", "risk") and not notice.is_escalation)
         if notice.kind != "resolved":
