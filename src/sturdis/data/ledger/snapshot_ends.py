@@ -36,14 +36,20 @@ class LaterEnds(Struct, frozen=True, kw_only=True):
     """When the snapshot's events began, if a restore may have added older jobs since."""
     restored: Collection[tuple[bytes, int]] = ()
     """The ID and timestamp of each job that the server marks as restored."""
+    unrestored: Collection[tuple[bytes, int]] = ()
+    """The jobs that were marked before the gap, and no longer are."""
 
     def attribute(self, job: bytes, timestamp: int) -> Attribution:
         """Return whether one of the ends is that of a job from before the gap."""
         if job in self.held:
             return "own"
+        original, renamed = list_job_ids(job, timestamp)
+        # A snapshot from between a drain and the restore can have the job's ID without its data.
+        may_lack_data = (original, timestamp) in self.unrestored and not self.is_earlier_stream
+        if may_lack_data and job == original and job in self.ids:
+            return "unknown"
         if not self.last_event_ms:
             return "own" if job in self.ids else "none"
-        original, renamed = list_job_ids(job, timestamp)
         if renamed in self.ids:
             return "own"
         if original not in self.ids:

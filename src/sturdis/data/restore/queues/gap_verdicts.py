@@ -31,6 +31,8 @@ class GapFacts(Struct, kw_only=True):
     """Whether the queue has restore markers on either side of the gap."""
     had_events: bool = False
     has_evictions: bool = False
+    has_dangling_ids: bool = False
+    """Whether a state still lists a job that has lost its hash."""
     ends: LaterEnds = field(default_factory=LaterEnds)
 
 
@@ -135,5 +137,5 @@ def _find_cutoff(
         if isinstance(line, JobLine) and not _is_scheduled(line)
     )
     cutoff = rollbacks.find_cutoff(jobs, later.counter)
-    is_unordered = facts.has_marks or later.orphans or facts.had_events
+    is_unordered = facts.has_marks or later.orphans or facts.had_events or facts.has_dangling_ids
     return cutoff.ignore_survivors() if is_unordered else cutoff

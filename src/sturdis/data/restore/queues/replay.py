@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from sturdis.access.bullmq import (
     discovery,
     events,
@@ -23,10 +25,10 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, retention
 from sturdis.data.archive.exports.records import QueueCounters, event_order
 from sturdis.data.archive.layout import StreamSegment
-from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.overwrites import StrandedJob
 from sturdis.data.archive.stream.loss.repeat_deletions import iter_written_jobs
+from sturdis.data.archive.stream.loss.restored_jobs import find_dangling_ids
 from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_units
 from sturdis.data.ledger import rollbacks
 from sturdis.data.ledger.lines import get_event_ms
@@ -40,7 +42,7 @@ from sturdis.data.restore.queues.outcomes import RestoreScope
 from sturdis.data.restore.queues.queue_exports import QueueExport, QueueExports
 from sturdis.model.bullmq.changes import find_finished_jobs
 from sturdis.model.bullmq.identity import is_stub
-from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, queue_from_base
 from sturdis.model.replies import as_array
 
 TempServerFactory = Callable[[AtOffset], AbstractContextManager[RedisConnection]]
@@ -65,6 +67,8 @@ class _GapComparison:
     may_lack_only_events: bool = False
     """Whether the events stream is gone or new, although the ID counter has not decreased."""
     has_orphans: bool = False
+    restored: frozenset[tuple[bytes, int]] = frozenset()
+    """The jobs that were marked as restored before the gap."""
     export_before: QueueExport | None = None
     export_after: QueueExport = field(default_factory=QueueExport)
 
@@ -212,15 +216,20 @@ class StreamReplay:
             for queue in self._find_queues(conn, discover_queues=not self._scope.queues):
                 with keyspace.using_database(conn, queue.db):
                     progress = live.read_progress(conn, queue)
+                    marks = read_markers(conn, queue)
                 went_back = queue in hit or (went_back_whole and not progress.last_event)
                 facts = GapFacts(
                     went_back=went_back or None,
-                    has_marks=_has_restore_marks(conn, queue),
+                    has_marks=bool(marks),
                     had_events=bool(progress.last_event),
                     has_evictions=has_evictions,
                 )
-                has_orphans = queue in with_orphans
-                comparisons[queue] = _GapComparison(progress, facts, has_orphans=has_orphans)
+                comparisons[queue] = _GapComparison(
+                    progress,
+                    facts,
+                    has_orphans=queue in with_orphans,
+                    restored=frozenset(iter_written_jobs(marks.items())),
+                )
             # Export now, since an unused export is cheaper than reloading the chain.
             likely = (queue for queue in comparisons if went_back_whole or queue in hit)
             for queue, export in self._load(conn, likely).items():
@@ -261,7 +270,8 @@ class StreamReplay:
     ) -> None:
         """Leave out what the application has removed from a Bull queue since the restart."""
         history = self.histories[queue]
-        if comparison.progress.last_event or comparison.has_orphans or self._undo_removals:
+        is_damaged = comparison.has_orphans or comparison.facts.has_dangling_ids
+        if comparison.progress.last_event or is_damaged or self._undo_removals:
             return
         lines = self._iter_lines(comparison.export_after)
         # Without a surviving job, the whole queue may have been deleted after the restart.
@@ -285,12 +295,21 @@ class StreamReplay:
         exports = self.exports.add(conn, affected)
         for queue, comparison in affected.items():
             facts, before = comparison.facts, comparison.progress
-            facts.ends = _read_later_ends(conn, queue, before, had_marks=facts.has_marks)
+            with keyspace.using_database(conn, queue.db or 0):
+                marks = read_markers(conn, queue)
+            restored = {*iter_written_jobs(marks.items())}
+            ends = _read_later_ends(conn, queue, before, had_marks=facts.has_marks)
+            facts.ends = replace(ends, restored=restored, unrestored=comparison.restored - restored)
             if queue in exports:
                 comparison.export_after = exports[queue]
                 comparison.may_lack_only_events = _may_lack_only_events(conn, queue, before)
                 facts.lacks_events = _has_incomplete_events(conn, queue, before)
-                facts.has_marks |= _has_restore_marks(conn, queue)
+                facts.has_marks |= bool(marks)
+            if facts.lacks_events and comparison.export_before:
+                jobs = self.histories[queue].jobs.values()
+                unfinished = {job.id for job in jobs if job.state not in FINISHED_STATES}
+                with keyspace.using_database(conn, queue.db or 0):
+                    facts.has_dangling_ids = bool(find_dangling_ids(conn, queue, unfinished))
 
     def _resume(
         self, history: QueueReplayState, comparison: _GapComparison, period_ms: range
@@ -440,11 +459,6 @@ def _has_incomplete_events(conn: RedisConnection, queue: Queue, before: QueueCou
     return is_trimmed and event_order(current.first_event) > event_order(before.last_event)
 
 
-def _has_restore_marks(conn: RedisConnection, queue: Queue) -> bool:
-    with keyspace.using_database(conn, queue.db or 0):
-        return execute_pipeline(conn, [("EXISTS", queue.key(RESTORE_MARKERS_SUFFIX))]) == [1]
-
-
 def _read_later_ends(
     conn: RedisConnection, queue: Queue, before: QueueCounters, *, had_marks: bool
 ) -> LaterEnds:
@@ -473,5 +487,4 @@ def _read_later_ends(
             is_earlier_stream=last_ms < get_event_ms(before.first_event),
             was_deleted=before.is_untrimmed,
             created_ms=get_event_ms(first) if had_marks and current.is_untrimmed else 0,
-            restored={*iter_written_jobs(read_markers(conn, queue).items())},
         )

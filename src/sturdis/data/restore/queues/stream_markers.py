@@ -132,6 +132,9 @@ class _MarkedJobs:
                 placement=self._placement,
                 keeps_events=history.major > LEGACY_BULL_VERSION,
                 has_counter_fallen=restored_jobs.has_counter_fallen(conn, queue, history.last_id),
+                dangling=restored_jobs.find_dangling_ids(
+                    conn, queue, {name for job in missing for name in job.ids}
+                ),
             )
 
     def _is_waiting(self, located: tuple[RestoredJob, JobHashes]) -> bool:

@@ -256,11 +256,17 @@ class ChainReviewer:
             restart = RestartGap(self._store, previous, loss, record)
             restart.evaluate_eventless_queues(comparisons, before, after)
         orphans = self._find_new_orphans(loss, previous, queues, before, after)
-        # They prove a drain, and are no survivors, which would show where a snapshot ends.
-        for queue in (queue for queue in orphans if not comparisons[queue].was_rolled_back):
-            comparisons[queue] = replace(
-                comparisons[queue], was_drained=True, cutoff=None, loaded_ids=frozenset()
+        load_states = partial(self._get_states_at, self._chain.snapshots[0].offset)
+        for queue, comparison in comparisons.items():
+            is_damaged = queue in orphans or (
+                not comparison.is_continuous
+                and stuck_jobs.has_dangling_ids(queue, before, after, load_states)
             )
+            # That proves a deletion, so survivors do not show where a snapshot ends.
+            if is_damaged and not comparison.was_rolled_back:
+                comparisons[queue] = replace(
+                    comparison, was_drained=True, cutoff=None, loaded_ids=frozenset()
+                )
         verdicts = losses.evaluate_queues(comparisons, is_same_history=is_same_history)
         has_older_events = "lost" in verdicts.values() and after.has_older_events(before)
         loss.came_back = losses.classify_restart_data(

@@ -626,9 +626,10 @@ def _iter_drained_jobs(
     # A `clean` event lists no job IDs, so it could explain any missing job.
     if events.was_cleaned:
         return
+    ends = LaterEnds(ids=events.ran, unrestored=_list_unrestored_jobs(queue, before, after))
     for job in before.jobs(queue):
         # A scheduler replaces its next job without an event.
-        if job.is_finished or job.id in events.ran or job.is_scheduled:
+        if job.is_finished or job.is_scheduled or ends.attribute(job.id, job.timestamp) == "own":
             continue
         current = after.get_job(queue, job.id)
         if current is None or current.timestamp != job.timestamp:
@@ -693,7 +694,16 @@ def _find_later_ends(
         is_earlier_stream=ends.last_event_ms < before.get_first_event_ms(queue),
         created_ms=ends.created_ms if before.has_marks(queue) else 0,
         restored={*iter_written_jobs(after.iter_marks(queue))},
+        unrestored=_list_unrestored_jobs(queue, before, after),
     )
+
+
+def _list_unrestored_jobs(
+    queue: Queue, before: JobInventory, after: JobInventory
+) -> set[tuple[bytes, int]]:
+    """Return the jobs whose restore a gap has undone."""
+    restored = {*iter_written_jobs(before.iter_marks(queue))}
+    return restored and restored.difference(iter_written_jobs(after.iter_marks(queue)))
 
 
 def _skip_older_markers(lost: LostQueue, before: JobInventory, after: JobInventory) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 
 from sturdis.data.archive.records.losses import EventId, EventStreamSummary, RestoreMarkers
-from sturdis.model.bullmq.identity import get_scheduler_prefix
+from sturdis.model.bullmq.identity import get_scheduler_prefix, list_job_ids
 
 _POSITION_FIELD = re.compile(rb"after (\d+)-(\d+)@.+")
 _RENAMED_FIELD = re.compile(rb"renamed (\d+)@(\d+)@.+")
@@ -46,6 +46,8 @@ class DeletionEvidence(Struct, frozen=True, kw_only=True):
     """Whether every run is known to write an event. Bull writes none."""
     has_counter_fallen: bool
     """Whether the ID counter is below the value to which the restore raised it."""
+    dangling: frozenset[bytes] = frozenset()
+    """The IDs that a state lists, although they have no job."""
 
     def has_ended(self, job: bytes, timestamp: int) -> bool:
         """Return whether a restored job has finished or was removed, under either of its IDs."""
@@ -61,6 +63,8 @@ class DeletionEvidence(Struct, frozen=True, kw_only=True):
 
     def may_have_ended(self, job: bytes, timestamp: int) -> bool:
         """Like `has_ended`, but without a placement, any end under the job's ID may be its own."""
+        if self._is_dangling(job, timestamp):
+            return False
         is_ambiguous = not (self.placement.positions or self.has_counter_fallen)
         return self.has_ended(job, timestamp) or (is_ambiguous and job in self.events.ends)
 
@@ -68,10 +72,13 @@ class DeletionEvidence(Struct, frozen=True, kw_only=True):
         """Return whether a restored job that is gone was deleted, or its record of a run was."""
         if self.may_have_ended(job, timestamp):
             return False
-        if self.has_counter_fallen:
+        if self.has_counter_fallen or self._is_dangling(job, timestamp):
             return True
         # A scheduler replaces its next job without an event.
         return self.keeps_events and self.events.is_complete and not get_scheduler_prefix(job)
+
+    def _is_dangling(self, job: bytes, timestamp: int) -> bool:
+        return not self.dangling.isdisjoint(list_job_ids(job, timestamp))
 
 
 def iter_written_jobs(marks: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:

@@ -75,6 +75,17 @@ def locate_jobs(
     return {job: _classify_hashes(job, hashes) for job, hashes in replies}
 
 
+def find_dangling_ids(conn: RedisConnection, queue: Queue, ids: set[bytes]) -> frozenset[bytes]:
+    """Return those of the IDs that a state lists, although they have no job."""
+    for _pass in range(_SCAN_PASSES):  # a job can end, and be removed, between the two reads
+        pages = reader.scan_state_ids(conn, queue, ()) if ids else ()
+        listed = [job for page in pages for job in page if job in ids]
+        reads = ([("HEXISTS", queue.key(job), "timestamp")] for job in listed)
+        replies = zip(listed, execute_batches(conn, reads), strict=True)
+        ids = {job for job, (exists,) in replies if exists == 0}
+    return frozenset(ids)
+
+
 def has_counter_fallen(conn: RedisConnection, queue: Queue, restored_counter: int) -> bool:
     """Return whether a queue's ID counter is below the value that a restore has written."""
     (counter,) = execute_pipeline(conn, [("GET", queue.key("id"))])

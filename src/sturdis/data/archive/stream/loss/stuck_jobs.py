@@ -101,6 +101,15 @@ def find_new_orphans(
     return lost
 
 
+def has_dangling_ids(
+    queue: Queue, before: JobInventory, after: JobInventory, load_states: Callable[[], StateKeys]
+) -> bool:
+    """Return whether an unfinished job has lost its hash in a gap, while a state still lists it."""
+    unfinished = (job.id for job in before.jobs(queue) if not job.is_finished)
+    gone = {job for job in unfinished if not after.get_job(queue, job)}
+    return bool(gone) and not gone.isdisjoint(_list_known_ids(load_states(), queue, _STATE_KEYS))
+
+
 def _list_undone_ids(
     queue: Queue, before: JobInventory, after: JobInventory
 ) -> tuple[set[bytes], set[bytes]]:
@@ -155,23 +164,27 @@ def subtract_removed_jobs(lost: LostQueue, writes: Sequence[WriteCommand]) -> No
 def subtract_present_jobs(
     lost: LostQueue, lost_ms: int, after: JobInventory, load_states: Callable[[], StateKeys]
 ) -> None:
-    """Remove the jobs that are back after a gap. A restored job without a place stays lost."""
+    """Remove the jobs that are back after a gap. A restored job needs its hash and its place."""
     queue = lost.queue
     if lost.stuck_ids:
         _subtract_requeued_jobs(lost, lost_ms, after, load_states())
 
     restored = [job for job in iter_written_jobs(after.iter_marks(queue)) if lost.is_missing(*job)]
     after.subtract_present_jobs(lost)
-    jobs = [
-        job
-        for original, timestamp in restored
-        for name in list_job_ids(original, timestamp)
-        if (job := after.get_job(queue, name)) and job.timestamp == timestamp
-        if not (job.is_finished or job.is_scheduled or lost.is_missing(original, timestamp))
-    ]
-    if jobs and _is_tracked(states := load_states(), queue, UNFINISHED_KEYS):
-        listed = _list_known_ids(states, queue, _STATE_KEYS)
-        for job in (job for job in jobs if job.id not in listed):
+    closed = [job for job in restored if not lost.is_missing(*job)]
+    if not closed:
+        return
+    listed = _list_known_ids(states := load_states(), queue, _STATE_KEYS)
+    is_tracked = _is_tracked(states, queue, UNFINISHED_KEYS)
+    for original, timestamp in closed:
+        jobs = {name: after.get_job(queue, name) for name in list_job_ids(original, timestamp)}
+        job = next((job for job in jobs.values() if job and job.timestamp == timestamp), None)
+        if job is None:
+            is_dangling = any(name in listed for name in jobs if jobs[name] is None)
+            if is_dangling and not get_scheduler_prefix(original):
+                lost.add_by_id(original, timestamp)
+                lost.has_older_marks = True
+        elif is_tracked and not (job.is_finished or job.is_scheduled or job.id in listed):
             lost.add_by_id(job.id, job.timestamp, is_ordinary=True)
             lost.orphans.add(job.id)
 
