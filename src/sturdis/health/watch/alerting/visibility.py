@@ -144,17 +144,18 @@ def _suggest_restoring_visibility(name: str, commands: Commands) -> Step:
 
 
 def _count_followers(round_: CheckRound) -> dict[str, int]:
-    """Count the connected replicas and backup processes.
+    """Count the replicas and backup processes of all masters, or nothing if one was not read.
 
-    The result is empty unless exactly one master was read.
+    In a Redis Cluster, this also shows a master that is still down after its failover.
     """
-    if len(round_.masters) != 1:
+    infos = [master.after for master in round_.masters]
+    unseen = (*round_.diagnoses.unseen, *round_.diagnoses.accepted_unseen)
+    if not infos or any({"masters", "activity"}.intersection(gap.ids) for gap in unseen):
         return {}
-    info = round_.masters[0].after
-    if info.get("role") != "master" or "connected_slaves" not in info:
+    if any(info.get("role") != "master" or "connected_slaves" not in info for info in infos):
         return {}
-    archivers = len(replies.find_archivers(info))
-    replicas = replies.get_int_field(info, "connected_slaves") - archivers
+    archivers = sum(len(replies.find_archivers(info)) for info in infos)
+    replicas = sum(replies.get_int_field(info, "connected_slaves") for info in infos) - archivers
     return {REPLICA_LOST: replicas, ARCHIVER_LOST: min(archivers, 1)}
 
 
@@ -181,10 +182,15 @@ def _diagnose_lost_follower(
     group = followers.get(name, ExpectedFollowers())
     if group.missed_since is None:
         return
+    is_cluster = any(master.after.get("cluster_enabled") == "1" for master in round_.masters)
+    listing = ("cluster", "nodes") if is_cluster else ("info", "replication")
     if name == REPLICA_LOST:
         connected = _count_followers(round_).get(name, "fewer")
         what = "a replica has disconnected"
-        evidence = f"the server had {pluralize(group.expected, 'replica')}, and now has {connected}"
+        evidence = (
+            f"the {'cluster' if is_cluster else 'server'} had "
+            f"{pluralize(group.expected, 'replica')}, and now has {connected}"
+        )
         why = "If the server fails now, there may be no replica to take over."
     else:
         what = "the backup has stopped"
@@ -192,7 +198,7 @@ def _diagnose_lost_follower(
         why = "Jobs that are added now are not backed up."
     advice = (
         "check its log, and restart it if it has stopped",
-        make_step("then check that it has reconnected", commands.redis("info", "replication")),
+        make_step("then check that it has reconnected", commands.redis(*listing)),
     )
     yield Diagnosis.create(
         id=name,
