@@ -19,7 +19,12 @@ from sturdis.health.watch.view import WatchView
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
 from tests.support import browser
-from tests.support.servers import LOOPBACK
+from tests.support.archives import SETTINGS
+from tests.support.buckets import BUCKET, SECRET, s3_server
+from tests.support.faults import url_of
+from tests.support.protecting import Instance
+from tests.support.servers import LOOPBACK, start_server
+from tests.support.watching import build_waiting_queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("browser")]
 
@@ -217,6 +222,39 @@ def test_updates_are_automatic_and_work_with_a_password(chromium, watcher):
     ):
         watcher.view = make_view()
         tab.page.locator("h1", has_text="No problems").wait_for()
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.tier("s3")
+def test_open_page_keeps_its_history_when_a_new_instance_loads_the_state_from_s3(
+    chromium, tmp_path
+):
+    with (
+        start_server(tmp_path / "redis", *SETTINGS) as server,
+        s3_server(tmp_path / "s3") as bucket,
+        browser.visit(chromium, "about:blank") as tab,
+    ):
+        server.call_all(build_waiting_queue("mails", 30))
+        variables = bucket.environ(REDIS_URL=url_of(server), STURDIS_BACKUP=f"s3://{BUCKET}/shop")
+        page = tab.page
+        ended = page.locator("#ended details", has_text="memory.maxmemory")
+        with Instance(tmp_path, variables) as first:
+            first.wait_for_checks(3)
+            page.goto(f"http://{LOOPBACK}:{first.port}/")
+            page.locator("#warnings", has_text="memory.maxmemory").wait_for()
+            server.call("CONFIG", "SET", "maxmemory", "200mb")
+            resolution = ended.text_content()
+            assert "bull:mails" in page.text_content("#problems")
+            assert tab.errors == []
+            first.stop()
+        update_until(tab, "Status unknown: the watcher is not responding")
+        server.call_all(build_waiting_queue("reports", 5))
+        # The new instance has an empty disk.
+        with Instance(tmp_path, variables | {"STURDIS_LISTEN": f"{LOOPBACK}:{first.port}"}):
+            page.locator("#queues th", has_text="bull:reports").wait_for()
+            assert ended.text_content() == resolution
+            assert f"s3://{BUCKET}/shop" in page.text_content("#backup")
+            assert SECRET not in page.content()
 
 
 def test_dashboard_and_file_work_without_javascript(chromium, watcher, url, tmp_path):
