@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from msgspec import structs
 
-from sturdis.data.archive.status.overview import BackupOverview
+from sturdis.data.archive.status.overview import BackupOverview, RepeatedJobs
 from sturdis.health.doctor.diagnosis import LOSS_TITLE, BackedUpLoss, Diagnoses, Diagnosis
 from sturdis.health.doctor.run import doctor
 from sturdis.health.watch.alerting import auto_restores
@@ -192,7 +192,7 @@ def test_missing_scheduler_raises_no_alert_while_its_queue_has_an_open_loss():
 
 
 def test_reports_finished_jobs_that_a_restart_brought_back_once():
-    backup = BackupOverview(repeated_jobs={5_000: 40})
+    backup = BackupOverview(repeats=(RepeatedJobs(5_000, 40, "sturdis archive status"),))
     round_ = CheckRound(9, 10, Diagnoses("", [], [], backup=backup))
     (notice,) = iter_repeat_notices(round_, [])
     assert notice.finding.title == "a restart brought back at least 40 jobs that had ended"

@@ -238,21 +238,9 @@ def record_replaced_jobs(
     Raises:
         RefusedError: The user lacks permission to write the history key.
     """
-    _write_marks(conn, queue, jobs, "HSET", "replaced")
-
-
-def record_skipped_jobs(
-    conn: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]]
-) -> None:
-    """Like `record_replaced_jobs`, but the jobs stay lost, and keep any marker that they have."""
-    _write_marks(conn, queue, jobs, "HSETNX", "skipped")
-
-
-def _write_marks(
-    conn: RedisConnection, queue: Queue, jobs: Iterable[tuple[str, str, str]], verb: str, value: str
-) -> None:
     key = queue.key(HISTORY_KEY)
-    if marks := [(verb, key, to_bytes("@".join(job)), value) for job in jobs]:
+    # A job that was restored before keeps its marker.
+    if marks := [("HSETNX", key, to_bytes("@".join(job)), "replaced") for job in jobs]:
         with keyspace.using_database(conn, queue.db):
             execute_pipeline(conn, [*marks, ("EXPIRE", key, HISTORY_TTL_SECONDS)])
 

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Sequence
 
+import msgspec
+
 from sturdis.cli.shared import screen
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
@@ -9,6 +11,7 @@ from sturdis.data.archive.records import losses as lost_jobs
 from sturdis.data.archive.records.restores import StuckItem
 from sturdis.data.archive.status.interface import OpenLoss
 from sturdis.model.bullmq.queues import queue_to_dict
+from sturdis.model.closed_losses import ClosedLoss
 from sturdis.text import units
 from sturdis.text.iso_times import format_utc
 from sturdis.text.pasteable import ensure_period
@@ -29,7 +32,7 @@ def format_table(losses: Sequence[OpenLoss], *, is_numbered: bool = False) -> st
         (
             str(number),
             loss.short_id,
-            format_utc(loss.time_ms / 1000),
+            _format_time(loss),
             loss.cause,
             "unknown" if loss.jobs is None else f"{loss.jobs:,}",
             units.format_list([queue.short_name for queue in loss.queues], MAX_QUEUES_SHOWN)
@@ -39,6 +42,15 @@ def format_table(losses: Sequence[OpenLoss], *, is_numbered: bool = False) -> st
     )
     first = 0 if is_numbered else 1
     return screen.format_table(headers[first:], (row[first:] for row in rows), right={"#", "jobs"})
+
+
+def _format_time(loss: OpenLoss) -> str:
+    until = format_utc(max(loss.time_ms, loss.noticed_ms) / 1000)
+    if not loss.since_ms:
+        return until
+    since = format_utc(loss.since_ms / 1000)
+    day = since.partition(" ")[0]
+    return f"{since} to {until.removeprefix(day).strip()}"
 
 
 def format_note(loss: OpenLoss) -> str:
@@ -73,6 +85,7 @@ def loss_to_dict(
         "id": loss.id,
         "loss": loss.short_id,
         "time_ms": loss.time_ms,
+        "since_ms": loss.since_ms or None,
         "kind": loss.kind or None,
         "queues": [queue_to_dict(queue) for queue in loss.queues],
         "jobs": loss.jobs,
@@ -82,6 +95,12 @@ def loss_to_dict(
         "to": loss.point,
         "command": format_restore_command(loss, advice, options),
     }
+
+
+def closed_loss_to_dict(loss: ClosedLoss) -> dict[str, object]:
+    """Convert a loss that has ended to a JSON-serializable dict."""
+    names = {"loss": lost_jobs.short_id(loss.point), "description": loss.describe()}
+    return names | dict(msgspec.to_builtins(loss))
 
 
 def format_faults(faults: Iterable[BackupFault], label: str) -> str:

@@ -42,9 +42,12 @@ command.add_command(run_command)
 
 @command.command("status", cls=TargetCommand)
 @source_options()
+@click.option(
+    "--loss", metavar="ID", help="Show only this loss, and list its jobs by their outcome."
+)
 @json_option
 @click.pass_obj
-def status_command(output: Output, source: BackupSourceArgs) -> int:
+def status_command(output: Output, source: BackupSourceArgs, loss: str | None) -> int:
     """Check that the backup is current and can be restored.
 
     With TARGET, the backup is compared with that server. The command waits for recent writes for
@@ -64,6 +67,10 @@ def status_command(output: Output, source: BackupSourceArgs) -> int:
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.status.kinds import open_backup
 
+    if loss is not None:
+        from sturdis.cli.archive.account import print_account
+
+        return print_account(output, open_backup(source.store), loss)
     target = source.resolve_optional_server(output, "status")
     return backup.print_status(output, open_backup(source.store), target, source.store)
 

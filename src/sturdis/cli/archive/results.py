@@ -62,7 +62,7 @@ def print_status(
         "notes": [*result.notes, *result.iter_drain_hints()],
         "stored_until_ms": result.stored_until_ms,
         "open_losses": [loss_screen.loss_to_dict(loss, result.advice) for loss in result.losses],
-        "closed_losses": msgspec.to_builtins(result.closed_losses),
+        "closed_losses": [*map(loss_screen.closed_loss_to_dict, result.closed_losses)],
         "paused_queues": [*map(queue_to_dict, result.paused_queues)],
         "flushes": msgspec.to_builtins(result.flushes),
         "stuck": [*map(loss_screen.stuck_job_to_dict, result.stuck)],

@@ -92,7 +92,6 @@ class RestoreOutput:
     text: str
     needs_second_pass: bool = False
     """Whether jobs may have been lost between the search and the end of this restore."""
-    has_reused_ids: bool = False
     parent_queues: Collection[Queue] = ()
 
 

@@ -48,7 +48,6 @@ from sturdis.model.bullmq.queues import Queue, queue_to_dict
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
-from sturdis.text.iso_times import format_utc
 
 ExcludedLossFinder = Callable[[Collection[Queue]], Sequence[OtherDatabaseLoss]]
 """A callable that takes the restored queues and returns the losses in excluded databases."""
@@ -136,10 +135,7 @@ def recover(
         if result:
             affected = {*(queue.queue for queue in recovery.outcomes), *result.parent_queues}
             is_racing = not dry_run and any(queue.has_lost_counter for queue in recovery.outcomes)
-            has_reused_ids = any(queue.added_again for queue in recovery.outcomes)
-            result = dataclasses.replace(
-                result, status=status, needs_second_pass=is_racing, has_reused_ids=has_reused_ids
-            )
+            result = dataclasses.replace(result, status=status, needs_second_pass=is_racing)
             return result, set() if dry_run else affected
         origin = review(recovery)
         saved = (
@@ -277,7 +273,7 @@ def build_origin(
     caveats = _iter_caveats(replace(found, others=()) if loss else found)
     if loss:
         cause = loss.cause if loss.kind else "unknown cause"
-        causes = [f"Loss {loss.short_id}: {cause} at {format_utc(loss.time_ms / 1000)} UTC."]
+        causes = [f"Loss {loss.short_id}: {cause} {loss.when}."]
     return restore_jobs.RestoreOrigin(
         heading=[*causes, *source.heading(found)],
         outcomes=found.outcomes,

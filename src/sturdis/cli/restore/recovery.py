@@ -189,7 +189,7 @@ class QueueRestoreSession:
             request = by_loss.build_loss_request(loss, self._request)
             request = self._source.prepare(request, loss.point, server, self._output.warning)
             result = self._recover(request, server, loss)
-            self._suggest_acknowledging(loss, result, is_current=request.is_current)
+            self._suggest_next_step(loss, result, is_current=request.is_current)
             yield result
             if result.needs_second_pass:
                 self._output.info(
@@ -200,10 +200,10 @@ class QueueRestoreSession:
                 if second_result.values["jobs"]:
                     yield second_result
 
-    def _suggest_acknowledging(
+    def _suggest_next_step(
         self, loss: OpenLoss, result: RestoreOutput, *, is_current: bool
     ) -> None:
-        """Say how to close a loss that stays open, so that its skipped jobs stay restorable."""
+        """Say how to close a loss that stays open, or how to review the jobs of one that ends."""
         if self._output.json or self._opts.dry_run or loss.is_quiet:
             return
         advice = STAYS_OPEN_MESSAGE if is_current else STAYS_OPEN_WHILE_BEHIND_MESSAGE
@@ -211,14 +211,16 @@ class QueueRestoreSession:
             if result.status and result.values["restored_before"]:
                 self._output.text(screen.join_sections("", screen.wrap_paragraph(advice)))
             return
+        commands = BackupCommandBuilder(self._opts.store)
         if result.values["restored_before"]:
             purpose = f"{advice} If you do not need them, acknowledge the loss:"
-        elif result.has_reused_ids and not self._opts.new_ids:
-            purpose = "If the status still lists the jobs that were added again, acknowledge them:"
-        else:
-            return
-        command = loss_screen.format_accept_command(loss, BackupCommandBuilder(self._opts.store))
-        self._output.text(screen.format_suggestion(purpose, command))
+            command = loss_screen.format_accept_command(loss, commands)
+            self._output.text(screen.format_suggestion(purpose, command))
+        elif any(result.values.get(name) for name in ("interrupted", "may_have_run", "reused")):
+            purpose = "To list the jobs by their outcome, run:"
+            self._output.text(
+                screen.format_suggestion(purpose, commands.suggest_listing(loss.short_id))
+            )
 
     def _recover(
         self,

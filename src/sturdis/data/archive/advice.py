@@ -38,6 +38,11 @@ class BackupCommandBuilder(Struct, frozen=True):
         target = [self.target] if self.target else []
         return DEFAULT_COMMANDS.sturdis("archive", task, *self.options, *target, self.store)
 
+    def suggest_listing(self, loss_id: str) -> str:
+        """Return the command that lists the jobs of a loss or a restart by their outcome."""
+        location = (self.store,) if self.target else (*self.options, self.store)
+        return DEFAULT_COMMANDS.sturdis("archive", "status", *location, "--loss", loss_id)
+
     def suggest_resuming(self) -> Step:
         """Return the step that ends the pause of a restore."""
         target = [self.target] if self.target else []

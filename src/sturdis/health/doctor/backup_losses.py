@@ -14,7 +14,6 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.precautions import RESTART_PRECAUTION
 from sturdis.model.report import Severity
 from sturdis.model.steps import Step, Steps, keep_together, make_step, select_first_step
-from sturdis.text.iso_times import format_utc
 from sturdis.text.units import pluralize
 
 MAX_LOSSES_SHOWN = 3
@@ -79,7 +78,7 @@ def _iter_steps_for_several(
     if command := build_list_losses_command(advice):
         yield make_step("restore the jobs. This command shows a plan, and asks first", command)
     for loss in losses[:MAX_LOSSES_SHOWN]:
-        purpose = f"to restore only the loss at {format_utc(loss.time_ms / 1000)} UTC"
+        purpose = f"to restore only the loss {loss.when}"
         yield replace(_suggest_restore(loss, advice), text=purpose)
         yield from _suggest_acknowledging(loss, advice)
 

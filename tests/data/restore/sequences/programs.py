@@ -29,6 +29,7 @@ SECOND_LOSSES = {
     1020: "obliterate settle restore work obliterate add work settle restore",
     1021: "work flush add work settle restore work flush add add work settle restore",
     1022: "work drain add work settle restore work restart add add work settle restore",
+    1023: "hold settle flush settle restore settle work stop obliterate start settle restore",
 }
 """Sequences by seed, in which a second loss erases a restore or gives IDs back to lost jobs."""
 

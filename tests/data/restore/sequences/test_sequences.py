@@ -4,6 +4,7 @@ import pytest
 
 from tests.data.restore.sequences import trial
 from tests.data.restore.sequences.verdict import FAULTS, Facts, judge
+from tests.data.restore.sequences.views import ViewedTrial
 
 BULL = pytest.mark.tier("older-bullmq")
 
@@ -29,6 +30,16 @@ def test_no_job_runs_twice_without_a_warning_or_is_missing_unlisted(mode, librar
 
     assert not verdict.keys() & {*FAULTS}, f"see transcript.log and ledger.jsonl in {tmp_path}"
     assert counts["restores"] >= 2
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.parametrize("mode", ["exports", "stream"])
+def test_all_views_of_a_loss_agree_with_each_other_and_the_application(mode, tmp_path):
+    verdict, counts = trial.run(mode, "bullmq", 1023, tmp_path, ViewedTrial)
+
+    assert not verdict.keys() & {*FAULTS}
+    assert min(counts["open losses compared"], counts["closed losses compared"]) >= 2
 
 
 @pytest.mark.pure

@@ -28,7 +28,7 @@ STARVED_SECONDS = (0.02, 0.4)
 """How long a starved backup process runs, and how long it then waits."""
 
 
-def run(mode, library, seed, directory):
+def run(mode, library, seed, directory, trial_type=None):
     """Run a sequence in an empty directory. Return its verdict and its counts."""
     with ExitStack() as stack:
         options = ["--exports"] * (mode == "exports")
@@ -39,8 +39,7 @@ def run(mode, library, seed, directory):
         app = stack.enter_context(
             application.run_application(deployment.server.port, seed, directory, library, script)
         )
-        trial = Trial(deployment, app, library, seed)
-        stack.callback(trial.wake_backup)
+        trial = (trial_type or Trial)(stack, deployment, app, library, seed)
         app.call("schedule")
         for step in programs.generate(seed):
             deployment.note(f"step: {step}")
@@ -50,7 +49,8 @@ def run(mode, library, seed, directory):
 
 
 class Trial:
-    def __init__(self, deployment, app, library, seed):
+    def __init__(self, stack, deployment, app, library, seed):
+        stack.callback(self.wake_backup)
         self.deployment = deployment
         self.app = app
         self.library = library

@@ -99,6 +99,7 @@ def create_export(
             journal=journal,
             checkpoint=checkpoint,
             adopt=adopt,
+            follows_outage=not is_continuous,
         )
         uploaded = base.stored.upload(store, record.time_ms, path, checkpoint)
         base.update(path, observations)
@@ -159,6 +160,7 @@ def _read_server(
     journal: JournalRecorder | None,
     checkpoint: Checkpoint,
     adopt: bool,
+    follows_outage: bool,
 ) -> tuple[ExportRecord, dict[Queue, QueueObservation]]:
     """Write the export to `path`, and store lost jobs. The record lacks the upload's fields."""
     with (
@@ -189,6 +191,7 @@ def _read_server(
             counters=counters,
             previous_ms=previous.time_ms if previous else 0,
             size=path.stat().st_size,
+            follows_outage=follows_outage,
         )
         findings = _compare_with_previous(
             store,

@@ -22,6 +22,7 @@ from sturdis.model import formats
 from sturdis.model.bullmq import events
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.closed_losses import describe_time
 from sturdis.text import units
 
 VERSION = formats.FIRST_VERSION
@@ -146,6 +147,8 @@ class RecordedLoss(Struct, frozen=True):
     """The likely cause, such as `flush` or `drain`, or empty if unknown."""
     noticed_ms: int = 0
     """The time the loss was detected, or 0 if not recorded. It occurred after `export_ms`."""
+    since_ms: int = 0
+    """If the backup did not observe the loss, the earliest time at which it can have happened."""
     quiet: tuple[Queue, ...] = ()
     """Queues that trigger no alert, because their jobs had failed or were removed normally."""
     file: str = ""
@@ -190,8 +193,9 @@ class RecordedLoss(Struct, frozen=True):
         cause = (
             f", probably by {_DELETION_LABELS[self.kind]}" if self.kind in _DELETION_LABELS else ""
         )
-        when = layout.format_time_ms(self.noticed_ms)
-        return f"the server {verb} {jobs} in {names}{cause}, noticed at {when}"
+        when = f"noticed at {layout.format_time_ms(self.noticed_ms)}"
+        when = describe_time(self.since_ms, self.noticed_ms) if self.since_ms else when
+        return f"the server {verb} {jobs} in {names}{cause}, {when}"
 
 
 _DELETION_LABELS = {

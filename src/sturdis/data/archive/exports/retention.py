@@ -127,6 +127,7 @@ def list_closed_losses(
                 kind=loss.kind,
                 jobs=loss.jobs,
                 outcome=outcome,
+                since_ms=loss.since_ms,
             )
         )
     # The jobs of such a queue may have been restored, and then lost again.

@@ -19,6 +19,7 @@ from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
 from sturdis.model import formats
+from sturdis.model.bullmq.queues import Queue
 
 ReportKind = Literal["outdated", "undo"]
 
@@ -42,7 +43,9 @@ class RestartReport(Struct, frozen=True, kw_only=True):
     omitted: int = 0
     """How many more differences there were than a report can hold."""
     repeated: int = 0
-    """How many finished or removed jobs are known to run again, without being listed."""
+    """How many finished or removed jobs are known to run again, and are no difference."""
+    repeated_jobs: tuple[tuple[Queue, str], ...] = ()
+    """The queue and ID of each. 0.7.0 only counted them."""
     early_jobs: tuple[str, ...] = ()
     """The queue and ID of jobs that have run, although the backup has them as not yet due."""
     corrected: int = 0

@@ -64,21 +64,33 @@ class RestartSummary(Struct, frozen=True, kw_only=True):
     early_jobs: Sequence[str]
     corrected: int
     unknown: str
+    list_command: str = ""
+    """The command that lists the `repeated` jobs."""
 
     @property
     def is_open(self) -> bool:
         """Whether there is anything to correct or acknowledge."""
         return bool(self.differences or self.omitted)
 
+    @property
+    def _restart(self) -> str:
+        return f"the restart at {format_time_ms(self.time_ms)}" if self.time_ms else "a restart"
+
+    def describe_repeats(self) -> str:
+        """Return how many jobs run again, or an empty string if none is known to."""
+        jobs = units.pluralize(self.repeated, "job")
+        clause = f"{self._restart} brought back at least {jobs} that had finished or been removed"
+        return clause if self.repeated else ""
+
     def iter_notes(self) -> Iterator[str]:
         """Yield the facts that need no action."""
-        restart = f"the restart at {format_time_ms(self.time_ms)}" if self.time_ms else "a restart"
+        restart = self._restart
         if self.corrected:
             count = units.pluralize(self.corrected, "difference")
             yield f"corrected {count} after {restart}. To undo that, run:\n  {self.undo_command}"
         if self.repeated:
-            jobs = units.pluralize(self.repeated, "job")
-            yield f"{restart} brought back at least {jobs} that had finished or been removed"
+            listing = f". To list them, run:\n  {self.list_command}" if self.list_command else ""
+            yield self.describe_repeats() + listing
         elif self.is_rollback and not self.is_open:
             yield f"{restart} loaded older data, so finished or removed jobs may have run"
         if self.early_jobs:
@@ -140,6 +152,7 @@ def summarize(report: RestartReport, advice: BackupCommandBuilder) -> RestartSum
         early_jobs=report.early_jobs,
         corrected=report.corrected,
         unknown=unknown,
+        list_command=advice.suggest_listing(report.id) if report.repeated_jobs else "",
     )
 
 

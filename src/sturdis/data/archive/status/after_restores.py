@@ -12,8 +12,8 @@ from sturdis.access.redis.client import RefusedError
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.outdated import checking, reports, summaries
 from sturdis.data.archive.ownership import records
-from sturdis.data.archive.records import restores
-from sturdis.data.archive.status import blocked
+from sturdis.data.archive.records import accounts, restores
+from sturdis.data.archive.status import blocked, incidents
 from sturdis.data.archive.status.interface import BackupStatus, OpenLoss, StatusPurpose
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
@@ -43,7 +43,9 @@ def add_restore_history(
     status = _flag_other_deployments(status, _read_owner(store))
     outdated = [*summarize_restarts(store, server, status.advice, use)]
     notes = (note for summary in outdated for note in summary.iter_notes())
-    status = replace(status, outdated=outdated, notes=[*status.notes, *notes])
+    counts = accounts.count_jobs(store) if status.closed_losses else {}
+    closed = incidents.complete_losses(status.closed_losses, counts, outdated)
+    status = replace(status, outdated=outdated, closed_losses=closed, notes=[*status.notes, *notes])
     if server is not None:
         stuck = blocked.find_still_stuck(store, server)
         problems = [*blocked.describe_problems(stuck, server.commands)]

@@ -135,6 +135,7 @@ class ExportsBackup:
             description=str(loss),
             advice=inventory.format_loss_advice(loss, self.store, advice.target, advice.options),
             noticed_ms=loss.noticed_ms,
+            since_ms=loss.since_ms,
             came_back=loss.came_back,
         )
 

@@ -14,11 +14,11 @@ from msgspec import Struct
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
-from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
+from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.records.losses import RestartDataState, exclude_auto_restored, short_id
 from sturdis.data.archive.records.restores import StuckItem
-from sturdis.data.archive.status.overview import BackupOverview
+from sturdis.data.archive.status.overview import BackupOverview, RepeatedJobs
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent
@@ -29,8 +29,8 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.closed_losses import (
     ClosedLoss,
     FlushCoverage,
-    describe_closed_losses,
     describe_restore_pause,
+    describe_time,
 )
 from sturdis.model.commands import shell_command
 
@@ -81,6 +81,8 @@ class OpenLoss(Struct, frozen=True, kw_only=True):
     """The Redis command that caused the loss, if a flush was recorded."""
     is_recorded: bool = True
     """False if the loss was only found by a live comparison and cannot be acknowledged yet."""
+    since_ms: int = 0
+    """If the backup did not observe the loss, the earliest time at which it can have happened."""
     may_be_of_copy: bool = False
     """Whether a copy of the deployment had the backup then, so that the jobs may be its own."""
 
@@ -88,6 +90,11 @@ class OpenLoss(Struct, frozen=True, kw_only=True):
     def is_restored_by_default(self) -> bool:
         """Whether a restore may select this loss without the user naming it."""
         return self.is_certain and not self.may_be_of_copy
+
+    @property
+    def when(self) -> str:
+        """The time of the loss as a phrase."""
+        return describe_time(self.since_ms, max(self.time_ms, self.noticed_ms))
 
     @property
     def cause(self) -> str:
@@ -165,7 +172,16 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
             auto_restore=self.auto_restore,
             fault_codes=tuple(fault.code for fault in self.faults),
             closed_losses=tuple(self.closed_losses),
-            repeated_jobs={item.time_ms: item.repeated for item in self.outdated if item.repeated},
+            repeats=tuple(
+                RepeatedJobs(item.time_ms, item.repeated, item.list_command)
+                for item in self.outdated
+                if item.repeated
+            ),
+            list_commands={
+                loss.point: self.advice.suggest_listing(short_id(loss.point))
+                for loss in self.closed_losses
+                if loss.needs_review
+            },
         )
 
     @property
@@ -189,8 +205,8 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
         """Yield how recent losses ended, unless the record of an automatic restore says so."""
         recent = [loss for loss in self.closed_losses if loss.is_recent(now_ms)]
         for loss in exclude_auto_restored(recent, self.auto_restores)[-MAX_CLOSED_LOSS_NOTES:]:
-            event = f"the {loss.kind or 'loss'} at {format_time_ms(loss.time_ms)}"
-            yield f"{describe_closed_losses([loss])} after {event}"
+            listing = self.advice.suggest_listing(short_id(loss.point))
+            yield loss.describe() + (f". To list them, run:\n  {listing}" * loss.needs_review)
 
     def iter_drain_hints(self) -> Iterator[str]:
         """Yield advice for the queues that were emptied repeatedly."""

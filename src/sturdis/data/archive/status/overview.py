@@ -8,6 +8,14 @@ from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.model.closed_losses import ClosedLoss
 
 
+class RepeatedJobs(Struct, frozen=True):
+    """The finished or removed jobs that a restart has brought back."""
+
+    time_ms: int
+    jobs: int
+    list_command: str
+
+
 class BackupOverview(Struct, frozen=True, kw_only=True):
     """A backup's lag, last restore test and automatic restore setting at one check."""
 
@@ -20,5 +28,6 @@ class BackupOverview(Struct, frozen=True, kw_only=True):
     """Whether the backup process has `--auto-restore`, or None if unknown."""
     fault_codes: tuple[str, ...] = ()
     closed_losses: tuple[ClosedLoss, ...] = ()
-    repeated_jobs: Mapping[int, int] = {}
-    """By the time of each restart, how many finished or removed jobs it has brought back."""
+    repeats: tuple[RepeatedJobs, ...] = ()
+    list_commands: Mapping[str, str] = {}
+    """By restore point, the command that lists the jobs of a closed loss that needs a review."""

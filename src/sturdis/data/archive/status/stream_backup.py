@@ -211,6 +211,8 @@ class StreamBackup:
             f"backup's last write at {format_time_ms(chain.end_ms)}. Some of them may have run",
             advice=lost_jobs.loss_command(advice.store, point, into),
             is_recorded=False,
+            since_ms=chain.end_ms,
+            noticed_ms=clock.now_ms(),
         )
 
     def _find_quiet_losses(
@@ -345,6 +347,7 @@ def as_loss(shrinkage: DetectedLoss, advice: BackupCommandBuilder) -> OpenLoss:
         description=str(shrinkage),
         advice=shrinkage.format_advice(advice.store, advice.target, advice.options),
         noticed_ms=Chain(shrinkage.chain, (), ()).started_ms if shrinkage.cause == "restart" else 0,
+        since_ms=shrinkage.time_ms if shrinkage.cause == "restart" else 0,
         came_back=shrinkage.came_back,
         command=_FLUSH_COMMANDS.get(shrinkage.cause, ""),
     )

@@ -30,6 +30,8 @@ class SplitExport(Struct):
     """The total number of jobs in both files."""
     withheld: int = 0
     """The number of unfinished jobs left out because they may have already run."""
+    withheld_ids: list[tuple[str, str]] = []
+    """The queue's base and the ID of each job that was left out."""
     newest_ms: int = 0
     """When the newest lost job was added."""
     urgent_summary: ExportSummary = field(default_factory=ExportSummary)
@@ -75,6 +77,7 @@ def split_export(source: Path, doubts: jobs.RerunRisk, *, with_unfinished: bool)
                     result.jobs += 1
                 elif withheld and get_job_key(line) in withheld:
                     result.withheld += _counts_as_lost(line)
+                    result.withheld_ids.append((queue.base, line.id))
                 elif with_unfinished:
                     write(urgent, line, content)
                     result.jobs += 1

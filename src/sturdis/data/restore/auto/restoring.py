@@ -111,6 +111,9 @@ class AutoRestoreAttempt:
             if not started.has_written:  # from here on, workers may run the jobs
                 started = replace(started, has_written=True)
                 restores.update(self._backup.store, started)
+            accounted = {outcome.queue.base: outcome.accounted for outcome in outcomes}
+            for base, job in split.withheld_ids:
+                accounted.get(base, {}).pop(job, None)
             total = record.jobs + record.finished + split.jobs
             with writing(conn, None) as check:
                 record = self._restore_file(

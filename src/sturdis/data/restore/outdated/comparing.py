@@ -66,7 +66,7 @@ class _Comparison:
         self._size = 0
         self.items: dict[Difference, QueueItem] = {}
         self.omitted = 0
-        self.repeated = 0
+        self.repeated: dict[tuple[Queue, str], None] = {}
         self.early_jobs: list[str] = []
         self.is_rollback = False
         self.has_common_job = False
@@ -107,7 +107,8 @@ class _Comparison:
         started_ids = filter(
             judge.events.has_old_job_started, judge.events.kinds.keys() - restored_ids
         )
-        self.repeated += sum(self._before.get_job(queue, job) is None for job in started_ids)
+        removed_ids = (job for job in started_ids if self._before.get_job(queue, job) is None)
+        self.repeated |= dict.fromkeys((queue, job) for job in sorted(removed_ids))
 
     def _is_unknown_to_backup(self, difference: Difference) -> bool:
         """Return whether the backup lacks an item only because it was lost, or never read."""
@@ -129,7 +130,7 @@ class _Comparison:
             self._size += len(formats.encode(item))
         # The jobs of a paused queue have not run again yet, so they can still be corrected.
         elif is_repeat and not self._current.settings[difference.queue].is_paused:
-            self.repeated += 1
+            self.repeated[difference.queue, difference.id] = None
         elif not difference.is_harmless:
             self.omitted += 1
 
@@ -189,8 +190,9 @@ class _Comparison:
             self.has_common_job |= current is not None
             if judge.has_started_since(current, before):
                 state = JobVersion.from_job(before).advance_to(judge.now_ms).state
-                self.repeated += state == "completed"
-                if state == "delayed":
+                if state == "completed":
+                    self.repeated[queue, before.id] = None
+                elif state == "delayed":
                     self.early_jobs.append(f"{queue.short_name} {before.id}")
             if get_held_fields(before):
                 owners = self._current.iter_jobs(
@@ -266,7 +268,8 @@ def compare(
             is_rollback=is_rollback,
             differences=tuple(comparison.items),
             omitted=comparison.omitted,
-            repeated=comparison.repeated if is_rollback else 0,
+            repeated=len(comparison.repeated) if is_rollback else 0,
+            repeated_jobs=tuple(comparison.repeated) if is_rollback else (),
             early_jobs=tuple(comparison.early_jobs[:MAX_EARLY_JOBS]) if is_rollback else (),
             unknown="; ".join(unknown),
         )

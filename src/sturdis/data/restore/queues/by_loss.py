@@ -11,6 +11,7 @@ from sturdis.data.restore import plan
 from sturdis.data.restore.queues.outcomes import QueueRestoreRequest
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.closed_losses import ClosedLoss
 from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
 
@@ -29,6 +30,7 @@ def select_losses(status: BackupStatus, typed: Sequence[str]) -> list[OpenLoss]:
         UsageError: `usage` if an ID does not match any unresolved loss.
     """
     available = [*status.losses, *status.quiet, *status.presumed, *filter(None, [status.suspected])]
+    reopened = [*filter(None, map(_reopen_skipped_jobs, status.closed_losses))]
     selected_losses: dict[OpenLoss, None] = {}
     for name in typed:
         if name == ALL_LOSSES:
@@ -38,10 +40,28 @@ def select_losses(status: BackupStatus, typed: Sequence[str]) -> list[OpenLoss]:
         matches = sorted(
             (loss for loss in available if loss.has_id(name)), key=lambda loss: not loss.is_certain
         )
-        if not matches:
+        if not (matches := matches or [loss for loss in reopened if loss.has_id(name)]):
             raise _unknown_loss_error(name, available, status)
         selected_losses[matches[0]] = None
     return sorted(selected_losses, key=lambda loss: -loss.time_ms)
+
+
+def _reopen_skipped_jobs(loss: ClosedLoss) -> OpenLoss | None:
+    """Return a closed loss for `--new-ids`, if its restore has skipped jobs."""
+    if not (loss.account and loss.account.skipped):
+        return None
+    return OpenLoss(
+        time_ms=loss.time_ms,
+        since_ms=loss.since_ms,
+        point=loss.point,
+        kind=loss.kind,
+        queues=loss.account.queues,
+        jobs=loss.account.skipped,
+        is_certain=True,
+        is_of_all_queues=False,
+        description=loss.describe(),
+        advice="",
+    )
 
 
 def require_own_losses(losses: Sequence[OpenLoss], typed: Sequence[str]) -> None:
@@ -68,6 +88,7 @@ def build_copy_error(option: str, losses: str, *, do: str) -> UsageError:
 def build_loss_request(loss: OpenLoss, request: QueueRestoreRequest) -> QueueRestoreRequest:
     """Return a copy of `request` that restores only the given loss."""
     restore_point = plan.parse_moment(loss.point)
+    request = replace(request, loss_points=[part.point for part in loss.parts or (loss,)])
     if evictions.is_eviction(loss):
         return replace(
             request, queues=(), wanted=restore_point, eviction=evictions.get_time_range(loss)

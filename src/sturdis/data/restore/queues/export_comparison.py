@@ -249,6 +249,7 @@ class PartComparison:
         outcome = self._outcomes[name]
         outcome.may_have_cancellations |= saved.may_be_cancelled and fate == "unknown"
         outcome.record_job(saved.id, fate, was_restored=facts.was_restored)
+        outcome.account_for(saved.id, fate, saved.state)
         if fate == "reused":
             outcome.added_again.append((saved.id, saved.fields["timestamp"], saved.file))
         job = replace(saved, doubt="")

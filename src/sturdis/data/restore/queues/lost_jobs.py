@@ -80,8 +80,12 @@ class LostJobs:
         """Updates the references of a job that was lost at this time. See `iter_shared_ids`."""
         for loss in losses:
             fate = self.decide_outcome(loss)
-            self.outcome.record_job(to_text(loss.job.id), fate, was_restored=loss.was_restored)
-            if fate in rules.RESTORABLE_DECISIONS:
+            job_id = to_text(loss.job.id)
+            self.outcome.record_job(job_id, fate, was_restored=loss.was_restored)
+            is_restored = fate in rules.RESTORABLE_DECISIONS
+            listed_id = self._get_restored_id(loss) if is_restored else job_id
+            self.outcome.account_for(listed_id, fate, loss.job.state)
+            if is_restored:
                 self.restored.append(loss)
                 self.outcome.has_repeats |= loss.has_marker
                 if loss.job.state not in FINISHED_STATES:

@@ -13,10 +13,11 @@ from msgspec import Struct, field
 from sturdis.access.bullmq.rules import RestoreDecision, RestorePolicy
 from sturdis.data.archive.exports.records import DeletionDetails
 from sturdis.data.archive.layout import UndecryptableRange
+from sturdis.data.archive.records.accounts import JobOutcome
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.data.restore.plan import AtOffset, AtTime, ChainGap, RequestedPoint
 from sturdis.model.address import Sentinels
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 MAX_ITEMS_SHOWN = 8
 """Maximum number of events or IDs printed in a plan. JSON output includes all."""
@@ -29,6 +30,13 @@ OVERRIDABLE_OUTCOMES: tuple[RestoreDecision, ...] = (
     "vanished",
 )
 """Job outcomes that the user can override, and for which job IDs are recorded."""
+
+_ACCOUNTED: Mapping[RestoreDecision, JobOutcome] = {
+    "lost": "restored",
+    "unknown": "unsure",
+    "interrupted": "interrupted",
+    "reused": "skipped",
+}
 
 BlindSpot = Literal["wiped", "no_receipt"]
 """Why an earlier restore may have left no trace.
@@ -87,6 +95,8 @@ class QueueRestoreRequest(Struct, frozen=True):
     options: QueueRestoreOptions = QueueRestoreOptions()
     only: bool = False
     """Whether to restore only the first deletion after the given time or position."""
+    loss_points: Sequence[str] = ()
+    """If a listed loss is restored, its restore points, under which its account is stored."""
     is_by_id: bool = False
     """Whether the point belongs to a loss whose ID the user has passed."""
     server: str | None = None
@@ -118,6 +128,8 @@ class QueueRestoreOutcome(Struct):
     """Whether any job is being restored for a second time."""
     examples: dict[str, list[str]] = field(default_factory=dict)
     """Job IDs for each outcome in `OVERRIDABLE_OUTCOMES`, and for jobs that may have run."""
+    accounted: dict[str, JobOutcome] = field(default_factory=dict)
+    """The outcome of each unfinished job that the loss's account lists."""
     removed_schedulers: list[str] = field(default_factory=list)
     was_deleted: bool = False
     """Whether the queue's events were deleted after the export."""
@@ -178,6 +190,11 @@ class QueueRestoreOutcome(Struct):
         self.held_back += 1
         if may_have_run:
             self.record_job(job, "unknown")
+
+    def account_for(self, job: str, fate: RestoreDecision, state: str) -> None:
+        """Enter a lost job in the account, if it is unfinished and this restore settles it."""
+        if fate in _ACCOUNTED and state not in FINISHED_STATES:
+            self.accounted[job] = _ACCOUNTED[fate]
 
     def record_job(self, job: str, fate: RestoreDecision, *, was_restored: bool = False) -> None:
         """Record the outcome for a job. For `was_restored`, see `MissingJobFacts`."""

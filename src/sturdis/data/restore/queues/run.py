@@ -1,5 +1,6 @@
 """Restores lost jobs from an open backup, for `sturdis restore` and for automatic restores."""
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
@@ -12,7 +13,8 @@ from sturdis.access.bullmq.restore.plan import JobRestorePlan
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.records import receipts
+from sturdis.data.archive.records import accounts, receipts
+from sturdis.data.archive.records.accounts import JobList, JobOutcome
 from sturdis.data.archive.status.interface import Backup, BackupKind
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.queues import pauses
@@ -24,7 +26,7 @@ from sturdis.data.restore.queues.outcomes import (
     QueueRestoreRequest,
     SearchResult,
 )
-from sturdis.errors import SturdisError
+from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.bullmq.queues import Queue
 
 T = TypeVar("T")
@@ -118,22 +120,49 @@ def restore_lost_jobs(
         return found, None
     # In replication mode, the stream itself shows an automatic restore.
     recorded = () if mode == "automatic" and backup.kind == "stream" else outcomes
+    has_written = False
 
     @contextmanager
     def writing(conn: RedisConnection, plan: JobRestorePlan | None) -> Iterator[Callable[[], None]]:
+        nonlocal has_written
         with recording_restore(backup.store, server, recorded, warn, conn) as require_intact:
             # A deletion that erases the pauses then also erases the receipt's token.
             if not (plan and plan.is_empty):
                 pauses.pause_queues(conn, outcomes)
             yield require_intact
             _mark_restored(conn, outcomes)
-        for outcome in outcomes if mode == "automatic" else ():  # or the loss stays unresolved
-            history.record_replaced_jobs(conn, outcome.queue, outcome.added_again)
+        _account_for_conflicts(outcomes, plan)
+        has_written = True
 
     result = write(found, writing)
-    if mode == "manual" and any(outcome.added_again for outcome in outcomes):
+    if has_written or mode == "manual":
+        with suppress(ArchiveError):  # the receipt's warning has said why
+            _store_account(backup, request.loss_points, outcomes)
         _mark_skipped(server, outcomes)
     return found, result
+
+
+def _account_for_conflicts(
+    outcomes: Sequence[QueueRestoreOutcome], plan: JobRestorePlan | None
+) -> None:
+    """Count the jobs as skipped that the application has added again since the backup's end."""
+    by_base = {outcome.queue.base: outcome.accounted for outcome in outcomes}
+    for conflict in (*plan.skipped_conflicts, *plan.duplicates) if plan else ():
+        if conflict.id in (accounted := by_base.get(conflict.queue.base, {})):
+            accounted[conflict.id] = "skipped"
+
+
+def _store_account(
+    backup: Backup, points: Sequence[str], outcomes: Sequence[QueueRestoreOutcome]
+) -> None:
+    lists: list[JobList] = []
+    for outcome in outcomes:
+        by_outcome: dict[JobOutcome, list[str]] = defaultdict(list)
+        for job, job_outcome in outcome.accounted.items():
+            by_outcome[job_outcome].append(job)
+        lists += (JobList(outcome.queue, *pair) for pair in by_outcome.items())
+    if points and lists:
+        accounts.add(backup.store, points, lists)
 
 
 def _mark_restored(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome]) -> None:
@@ -143,11 +172,13 @@ def _mark_restored(conn: RedisConnection, outcomes: Sequence[QueueRestoreOutcome
 
 
 def _mark_skipped(server: ConnectedServer, outcomes: Sequence[QueueRestoreOutcome]) -> None:
-    """Record the jobs that were added again, since a finished duplicate leaves no trace."""
+    """Record the jobs that were added again, which ends their loss. A duplicate leaves no trace."""
+    if not (skipping := [outcome for outcome in outcomes if outcome.added_again]):
+        return
     with suppress(RefusedError), server.link() as conn, Masters(conn) as masters:
-        for outcome in outcomes:
+        for outcome in skipping:
             master = masters.get_connection(outcome.queue)
-            history.record_skipped_jobs(master, outcome.queue, outcome.added_again)
+            history.record_replaced_jobs(master, outcome.queue, outcome.added_again)
 
 
 def create_source(backup: Backup, address: str) -> LostJobSource:

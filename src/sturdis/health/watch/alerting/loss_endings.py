@@ -1,7 +1,6 @@
 """Reports the end of a loss once, with the backup's count, and applies it to earlier events."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from math import inf
 
 from msgspec.structs import replace
 
@@ -24,6 +23,7 @@ from sturdis.health.watch.outcomes import (
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.closed_losses import RESTART_KINDS, ClosedLoss, describe_closed_losses
 from sturdis.model.report import Severity
+from sturdis.model.steps import keep_together, make_step, render_steps
 from sturdis.text.iso_times import format_utc
 from sturdis.text.units import pluralize
 
@@ -50,20 +50,20 @@ def iter_repeat_notices(round_: CheckRound, sent: Sequence[Notice]) -> Iterator[
     """Yield a notice for each recent restart that has brought finished jobs back, once."""
     sent_times = {notice.finding.since for notice in sent if notice.finding.id == REPEATED_ID}
     backup = round_.diagnoses.backup
-    # The notice of an automatic restore already says so for its own restart.
-    restores = (record.time_ms for record in round_.diagnoses.auto_restores if record.is_older)
-    restored_ms = max(restores, default=-inf) + 1000 * events.MAX_DETECTION_LAG_SECONDS
-    for time_ms, jobs in backup.repeated_jobs.items() if backup else ():
-        since = time_ms / 1000
-        is_new = since not in sent_times and time_ms > restored_ms
-        if is_new and round_.at - since <= MAX_AGE_SECONDS:
+    for repeat in backup.repeats if backup else ():
+        since, jobs = repeat.time_ms / 1000, repeat.jobs
+        if since not in sent_times and round_.at - since <= MAX_AGE_SECONDS:
+            listing = [make_step("list the jobs", repeat.list_command)] * bool(repeat.list_command)
             finding = Diagnosis.create(
                 id=REPEATED_ID,
                 severity=Severity.SERIOUS,
                 title=f"a restart brought back at least {pluralize(jobs, 'job')} that had ended",
                 summary="Redis loaded an older snapshot, so these jobs run again or have already",
-                steps="check whether running them twice has done harm. To prevent this, turn on "
-                "the append-only file",
+                steps=keep_together(
+                    "check whether running them twice has done harm. To prevent this, turn on the "
+                    "append-only file",
+                    *listing,
+                ),
                 since=since,
             )
             yield Notice("event", round_.at, finding)
@@ -89,11 +89,14 @@ def add_loss_endings(
         BackedUpLoss(format_loss_subject(loss.point), loss.time_ms / 1000, (), loss.kind)
         for loss in ended
     )
+    commands = round_.diagnoses.backup.list_commands if round_.diagnoses.backup else {}
+    listings = [commands[loss.point] for loss in ended if loss.point in commands]
     ending = resolution or _build_resolution(ended, round_)
     ending = replace(
         ending,
         finding=replace(ending.finding, losses=losses),
         recovery=describe_closed_losses(ended),
+        retry=render_steps(make_step("list the jobs by outcome", *listings)) if listings else "",
     )
     return [*(notice for notice in due if notice is not resolution), ending]
 

@@ -116,7 +116,8 @@ def _read_summary(advice: BackupCommandBuilder, key_files: Sequence[str], at: fl
         deleted = backup.deletions(
             int(1000 * (at - DELETION_LOOKBACK_SECONDS)), SEARCH_TIMEOUT_SECONDS
         )
-        restored = {loss.point: loss for loss in status.closed_losses if loss.outcome == "restored"}
+        closed = (loss for loss in status.closed_losses if loss.outcome == "restored")
+        restored = {point: loss for loss in closed for point in (loss.point, *loss.parts)}
         for event in deleted.events:
             restore_advice = (
                 "restore the jobs, unless you already have:\n  "

@@ -55,6 +55,8 @@ class Census(Struct, frozen=True):
     """The size of the export file, if this state was exported."""
     is_journaled: bool = False
     """Whether the journal reaches up to this state."""
+    follows_outage: bool = False
+    """Whether this is the first export of a backup process."""
 
 
 class LossFindings(Struct, frozen=True):
@@ -100,7 +102,8 @@ def conclude(
         if loss := writer.build_loss(time_ms):
             came_back = _classify_restart_data(store, period, census, server, deletion.kind)
             in_doubt = loss.queues if _may_be_wiped_again(period, census, loss) else ()
-            losses.append(replace(loss, came_back=came_back, in_doubt=in_doubt))
+            since_ms = 0 if _was_observed(period, census, loss) else period.base.time_ms
+            losses.append(replace(loss, came_back=came_back, in_doubt=in_doubt, since_ms=since_ms))
     logger.debug("compared with the last export: queues=%d losses=%d", len(by_queue), len(losses))
     earlier = open_losses.settle(partial(_may_have_run_untraced, period, census))
     flag_successors = partial(_flag_unknown_successors, period, is_tracked=not untracked_ms)
@@ -172,6 +175,15 @@ def _flag_unknown_successors(
         )
     )
     return replace(loss, may_be_replaced=tuple(names))
+
+
+def _was_observed(period: Period, census: Census, loss: RecordedLoss) -> bool:
+    """Return whether the backup process was following the queues when they lost their jobs."""
+    queues = (period.ledger.queues[name] for name in loss.queues)
+    if not period.base.is_journaled or any(queue.is_blind_after(0) for queue in queues):
+        return False
+    is_followed = census.is_journaled and not census.follows_outage
+    return is_followed or loss.noticed_ms < min(period.ledger.time_ms, period.unobserved_since_ms)
 
 
 def _may_be_wiped_again(period: Period, census: Census, loss: RecordedLoss) -> bool:

@@ -173,12 +173,13 @@ def update(
         elif any(closed.point == loss.position for closed in review.closed):
             continue  # it was found again, since the chain after it is gone
         elif not loss.unknown and (loss.total_jobs or count_missing_jobs(loss)):
-            review.closed = [*review.closed, _close_loss(loss)][-MAX_CLOSED_LOSSES:]
+            review.closed = [*review.closed, close_loss(loss)][-MAX_CLOSED_LOSSES:]
     review.losses = open_losses
     logger.debug("searched up to offset %d: open_losses=%d", review.offset, len(open_losses))
 
 
-def _close_loss(loss: StreamLoss) -> ClosedLoss:
+def close_loss(loss: StreamLoss) -> ClosedLoss:
+    """Return how a loss is recorded once it has ended."""
     missing = count_missing_jobs(loss)
     outcome: LossOutcome = "mixed"
     if not missing and not loss.is_partly_accepted:
@@ -192,6 +193,7 @@ def _close_loss(loss: StreamLoss) -> ClosedLoss:
         kind=loss.cause,
         jobs=loss.total_jobs,
         outcome=outcome,
+        since_ms=loss.time_ms if is_restart else 0,
     )
 
 
