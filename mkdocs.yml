@@ -49,6 +49,7 @@ nav:
       - check-your-redis.md
       - stuck-jobs.md
       - failed-jobs.md
+      - history.md
       - jobs-are-gone.md
       - watch.md
       - backup.md

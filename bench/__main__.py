@@ -20,6 +20,7 @@ from bench import (
     distance,
     encryption,
     harm,
+    history,
     journal,
     libraries,
     live,
@@ -68,6 +69,7 @@ BENCHES: Mapping[str, Callable[..., bool]] = {
     "protect": protect.run,
     "aging": aging.run,
     "harm": harm.run,
+    "history": history.run,
     "logs": logs.run,
 }
 

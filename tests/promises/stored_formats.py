@@ -73,6 +73,12 @@ FORMATS = {
         },
         FIRST,
     ),
+    "backup-account": Format(
+        "data.archive.records.accounts", "data.archive.records.accounts:_StoredAccount", FIRST
+    ),
+    "backup-replays": Format(
+        "data.archive.records.replays", "data.archive.records.replays:_StoredReplays", FIRST
+    ),
     "backup-receipt": Format(
         "data.archive.records.receipts", "data.archive.records.receipts:RestoreReceipt", FIRST
     ),

@@ -2,6 +2,7 @@
 //
 //   node guide_jobs.mjs waiting [PREFIX]    three jobs that have waited for ten minutes
 //   node guide_jobs.mjs mixed               failed, completed, waiting and delayed jobs
+//   node guide_jobs.mjs history             three jobs that ran and were removed
 
 import { createRequire } from 'node:module';
 
@@ -29,6 +30,16 @@ const scenarios = {
     await worker.close();
     for (const id of [42, 43]) await add('newsletter', id);
     await add('reminder', 42, { delay: 86_400_000 });
+  },
+  async history() {
+    const worker = new Worker('mails', null, options);
+    for (const number of [1186, 1187, 1188]) {
+      await queue.add('welcome', { order: `order-${number}` }, { attempts: 2, removeOnComplete: true });
+      const isSent = number !== 1187;
+      if (!isSent) await (await worker.getNextJob('token')).moveToFailed(new Error('SMTP server timed out'), 'token', false);
+      await (await worker.getNextJob('token')).moveToCompleted({ sent: isSent }, 'token', false);
+    }
+    await worker.close();
   },
 };
 

@@ -73,7 +73,7 @@ _MIN_ARGUMENTS = {
 }
 """Minimum argument count per subcommand, used to detect arguments that look like options."""
 
-_FLAGS = ("--adopt", "--dry-run", "--tls-insecure", "--undo", "--yes")
+_FLAGS = ("--adopt", "--dry-run", "--history", "--tls-insecure", "--undo", "--yes")
 """Boolean flags that can precede a positional argument in suggested commands."""
 
 _OPTION_PATTERN = re.compile(r"--[a-z][a-z-]*|-[a-zA-Z]")

@@ -12,7 +12,7 @@ from sturdis.model.bullmq.queues import PAUSE_FIELD, PauseRecord, Queue, parse_p
 from sturdis.model.replies import as_text
 from sturdis.model.running_command import suggest
 from sturdis.queues import blocked_parents, find, log, lookup
-from sturdis.queues.changes import Action, JobChanger
+from sturdis.queues.changes import Action, ChangeBatchResult, JobChanger
 from sturdis.queues.find import JobSearch, JobSelection, UnevaluatedJobs
 from sturdis.queues.undo_file import UndoFile
 from sturdis.text.units import join_with_semicolons, make_printable
@@ -196,6 +196,19 @@ def apply_plan(
     stayed = {} if stayed is None else stayed
     pending = {job: state for state, jobs in positions.items() for job in jobs}
     total = 0
+    for step in iter_steps(conn, wanted, export):
+        for job in (*step.changed, *step.reasons):
+            pending.pop(job, None)
+        stayed |= step.reasons
+        total += len(step.changed)
+        yield total
+    stayed |= {job: f"no longer {state}" for job, state in pending.items()}
+
+
+def iter_steps(
+    conn: RedisConnection, wanted: JobChangePlan, export: UndoFile
+) -> Iterator[ChangeBatchResult]:
+    """Apply a plan, and yield the outcome of each batch."""
     change = JobChanger(
         conn=conn,
         action=wanted.action,
@@ -206,13 +219,7 @@ def apply_plan(
         fingerprints=wanted.selected.fingerprints,
         is_release_unknown=wanted.is_release_unknown,
     )
-    for step in change.steps(positions):
-        for job in (*step.changed, *step.reasons):
-            pending.pop(job, None)
-        stayed |= step.reasons
-        total += len(step.changed)
-        yield total
-    stayed |= {job: f"no longer {state}" for job, state in pending.items()}
+    return change.steps(wanted.selected.places)
 
 
 def should_export(action: Action, *, is_requested: bool) -> bool:

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from decimal import Decimal
 from typing import NamedTuple
 
@@ -134,6 +135,13 @@ def contains(stored: bytes, text: str) -> bool:
         if is_raw_match:
             return True
         raise
+
+
+def is_in_result(stored: bytes, text: str) -> bool:
+    """Like `contains`, but also match the JSON itself, as in `[]`. Bull may store no JSON."""
+    with suppress(FilterEvaluationError):
+        return text.encode(errors="surrogatepass") in stored or contains(stored, text)
+    return False
 
 
 def _iter_strings(data: object) -> Iterator[str]:

@@ -57,6 +57,8 @@ class JobSearch(Struct, frozen=True):
     failed_after: float | None = None
     failed_before: float | None = None
     """Inclusive bounds on the time of the job's last failed attempt, in Unix seconds."""
+    result: str = ""
+    """A substring of the job's return value, as JSON or in one of its keys and values."""
 
     @property
     def _has_time_range(self) -> bool:
@@ -65,7 +67,15 @@ class JobSearch(Struct, frozen=True):
     @property
     def has_filters(self) -> bool:
         """Whether there is any filter besides the states."""
-        filters = (self.where, self.reason, self.name, self.data, self.contains, self.ids)
+        filters = (
+            self.where,
+            self.reason,
+            self.name,
+            self.data,
+            self.contains,
+            self.ids,
+            self.result,
+        )
         return (
             any(filters) or bool(self.signature) or self.since is not None or self._has_time_range
         )
@@ -80,6 +90,7 @@ class JobSearch(Struct, frozen=True):
     def fields(self) -> tuple[bytes, ...]:
         """The job fields required by the search."""
         extra_fields = {b"data"} if self.data or self.contains else set()
+        extra_fields |= {b"returnvalue"} if self.result else set()
         return (
             *BASE_FIELDS,
             *extra_fields.union(self.where.fields if self.where else ()) - {*BASE_FIELDS},
@@ -99,7 +110,7 @@ class JobSearch(Struct, frozen=True):
             FilterEvaluationError: A filter cannot be evaluated for this job.
         """
         get = job.fields.get
-        if (self.reason or self.signature) and not self._matches_error(job):
+        if (self.reason or self.signature) and not self.matches_error(job):
             return False
         if self.name and get(b"name", b"") != self.name.encode(errors="surrogateescape"):
             return False
@@ -108,6 +119,8 @@ class JobSearch(Struct, frozen=True):
             if not time_ms.isdigit() or now_ms - int(time_ms) > 1000 * self.since:
                 return False
         if self._has_time_range and not self._has_failed_in_time_range(job, state):
+            return False
+        if self.result and not data_filter.is_in_result(get(b"returnvalue", b""), self.result):
             return False
         raw_data = get(b"data") or b"{}"
         if self.data:
@@ -132,7 +145,8 @@ class JobSearch(Struct, frozen=True):
             return False
         return self.failed_before is None or int(time_ms) <= 1000 * self.failed_before
 
-    def _matches_error(self, job: RawJob) -> bool:
+    def matches_error(self, job: RawJob) -> bool:
+        """Return whether a job's error matches `reason` and `signature`."""
         if not matches_reason(self.reason, job.fields.get(b"failedReason", b"")):
             return False
         return not self.signature or self.signature == signature_id(get_failed_reason(job))

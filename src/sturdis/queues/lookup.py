@@ -5,14 +5,17 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import discovery, lists, reader
+from sturdis.access.bullmq import discovery, events, lists, reader
 from sturdis.access.bullmq.reader import RawJob
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.keys import STATES
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_text
 from sturdis.model.replies import as_text
 from sturdis.model.running_command import suggest
+from sturdis.text.iso_times import format_utc
+from sturdis.text.redaction import redact_stored_value
 from sturdis.text.units import make_printable
 
 LIST_PAGE_SIZE = 2_000
@@ -20,6 +23,18 @@ LIST_PAGE_SIZE = 2_000
 
 MAX_SEARCH_PASSES = 3
 """Maximum number of search passes. A job can move to a state that was already searched."""
+
+
+MAX_EVENTS_SHOWN = 10
+
+_EVENT_TEXTS = {
+    "added": "added",
+    "active": "started",
+    "stalled": "stalled",
+    "completed": "completed",
+    "failed": "failed",
+    "removed": "removed",
+}
 
 
 def find_positions(
@@ -124,7 +139,24 @@ def inspect_job(conn: RedisConnection, queue: Queue, job: bytes) -> JobDetail:
     raise UsageError(
         "usage",
         f"job {make_printable(as_text(job))} not found in {queue}",
-        why="the job was never added, or has been removed (for example by removeOnComplete or "
-        "removeOnFail)",
-        do=f"run `{suggest('queues find', queue.base)}` to list its jobs",
+        why=_explain_absence(conn, queue, job),
+        do="to see its data and attempts, search the backup:\n"
+        f"  {suggest('queues show', queue.base, to_text(job), '--history')}",
     )
+
+
+def _explain_absence(conn: RedisConnection, queue: Queue, job: bytes) -> str:
+    """Describe the last job with an ID from the queue's events."""
+    steps: list[str] = []
+    for event in events.read(conn, queue):
+        if event.job == job and event.kind in _EVENT_TEXTS:
+            steps = [] if event.kind == "added" else steps
+            has_outcome = event.kind in FINISHED_STATES and event.detail
+            outcome = f": {make_printable(to_text(redact_stored_value(event.detail)))}"
+            when = f"{format_utc(event.time_ms / 1000)} UTC"
+            steps.append(f"{when}  {_EVENT_TEXTS[event.kind]}{outcome if has_outcome else ''}")
+    removal = "removed, for example by removeOnComplete or removeOnFail"
+    if not steps:
+        return f"the queue has no recent events for it. The ID is wrong, or the job was {removal}"
+    lines = (f"  {step}" for step in steps[-MAX_EVENTS_SHOWN:])
+    return "\n".join((f"it has been {removal}. The queue's events show:", *lines))

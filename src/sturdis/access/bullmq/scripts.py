@@ -23,6 +23,7 @@ ScriptName = Literal[
     "correct",
     "pause",
     "repair",
+    "replay",
     "restore",
     "restore_merge",
     "restore_queue",
@@ -58,6 +59,7 @@ SCRIPTS: Mapping[ScriptName, bytes] = {
     "correct": _load_script("access/bullmq/restore/common", "data/restore/outdated/correct"),
     "pause": _load_script("access/bullmq/pause"),
     "repair": _load_script("queues/repair/common", "queues/repair/fix"),
+    "replay": _load_script("data/history/replay"),
     "undo": _load_script(
         "access/bullmq/restore/common", "queues/repair/common", "queues/repair/undo"
     ),

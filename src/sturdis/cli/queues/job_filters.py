@@ -2,14 +2,15 @@
 
 import functools
 import os
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.cli.shared.durations import parse_timestamp
-from sturdis.cli.shared.options import AGE, Command
+from sturdis.cli.shared.durations import TIME, TIME_OR_AGE
+from sturdis.cli.shared.options import Command
 
 if TYPE_CHECKING:
     from sturdis.queues.find import JobSearch
@@ -24,11 +25,13 @@ class SearchOptions:
     reason: str
     name: str
     since: float | None
+    """In Unix seconds."""
     data: Sequence[str] = ()
     contains: Sequence[str] = ()
     signature: str = ""
     failed_after: float | None = None
     failed_before: float | None = None
+    result: str = ""
 
     @property
     def has_filters(self) -> bool:
@@ -51,13 +54,14 @@ class SearchOptions:
             where=where,
             reason=self.reason,
             name=self.name,
-            since=self.since,
+            since=None if self.since is None else time.time() - self.since,
             data=[*map(parse_data_filter, self.data)],
             contains=self.contains,
             ids=[*dict.fromkeys(map(os.fsencode, ids))],
             signature=self.signature,
             failed_after=self.failed_after,
             failed_before=self.failed_before,
+            result=self.result,
         )
 
 
@@ -119,25 +123,28 @@ def _build_filter_options() -> "Sequence[Callable[[Any], Any]]":
             help="Match one group of failed jobs, by the signature that `queues show` or `doctor` "
             "prints.",
         ),
+        single_filter_option(
+            "--result", metavar="TEXT", help="Match jobs whose return value contains this text."
+        ),
         single_filter_option("--name", metavar="NAME", help="Match jobs with this name."),
         click.option(
             "--since",
-            type=AGE,
+            type=TIME_OR_AGE,
             multiple=True,
             metavar="AGE",
             help="Match jobs that finished (or, if unfinished, were added) within this period, "
-            "such as 30m or 7d.",
+            "such as 30m or 7d, or since a time such as 2026-03-01T14:30:00Z.",
         ),
         single_filter_option(
             "--failed-after",
-            type=parse_timestamp,
+            type=TIME,
             metavar="TIME",
             help="Match jobs whose last attempt failed at or after this time, such as "
             "2026-03-01T14:30:00Z.",
         ),
         single_filter_option(
             "--failed-before",
-            type=parse_timestamp,
+            type=TIME,
             metavar="TIME",
             help="Match jobs whose last attempt failed at or before this time.",
         ),
@@ -161,6 +168,7 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
             signature: str | None = None,
             failed_after: float | None = None,
             failed_before: float | None = None,
+            result: str | None = None,
             **options: Any,
         ) -> Any:
             if failed_after and failed_before and failed_after > failed_before:
@@ -170,12 +178,13 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
                 where=where_,
                 reason=reason or "",
                 name=name or "",
-                since=min(since, default=None),  # a job must match every filter
+                since=max(since, default=None),  # a job must match every filter
                 data=data,
                 contains=contains,
                 signature=signature or "",
                 failed_after=failed_after,
                 failed_before=failed_before,
+                result=result or "",
             )
             return command(*arguments, what=what, **options)
 

@@ -58,7 +58,7 @@ def format_unevaluated_jobs(unevaluated: "UnevaluatedJobs") -> str:
     )
 
 
-def _format_skipped_table(title: str, skip_reasons: Mapping[bytes, str]) -> str:
+def format_skipped_table(title: str, skip_reasons: Mapping[bytes, str]) -> str:
     """Format a table of skip reasons with example job IDs, if any jobs were skipped."""
     ids: dict[str, list[str]] = {}
     for job, why in skip_reasons.items():
@@ -82,9 +82,7 @@ def format_plan(plan: "JobChangePlan", file: "Path | None") -> str:
     return screen.join_sections(
         screen.format_headline(_format_plan_headline(plan)),
         screen.format_table(("jobs", "error"), errors, right={"jobs"}),
-        _format_skipped_table(
-            f"{pluralize(len(plan.stayed), 'job')} will be skipped:", plan.stayed
-        ),
+        format_skipped_table(f"{pluralize(len(plan.stayed), 'job')} will be skipped:", plan.stayed),
         format_unevaluated_jobs(plan.unevaluated),
         screen.join_lines(*map(screen.wrap_paragraph, _iter_plan_notes(plan, file))),
     )
@@ -156,5 +154,5 @@ def format_result(plan: "JobChangePlan", changed: int, stayed: Mapping[bytes, st
             for why, number in others.items()
             if number
         ),
-        _format_skipped_table(f"Skipped {pluralize(len(stayed), 'job')}:", stayed),
+        format_skipped_table(f"Skipped {pluralize(len(stayed), 'job')}:", stayed),
     )

@@ -21,6 +21,7 @@ from sturdis.cli.queues.changes import (
     report_on_interrupt,
 )
 from sturdis.cli.queues.coverage import exit_code_for_read, format_gaps, search_progress
+from sturdis.cli.queues.history_options import history_option, until_option
 from sturdis.cli.queues.job_filters import SearchOptions, ids_argument, search_options
 from sturdis.cli.queues.job_plans import (
     STATES,
@@ -67,6 +68,11 @@ DEFAULT_LIMIT = 100
 @json_option
 @click.argument("queue", required=False, metavar="[QUEUE]")
 @click.pass_obj
+@history_option(
+    "find",
+    "Search the backup instead of Redis, including removed jobs (default: the last 7 days).",
+    until=until_option,
+)
 def find(
     output: Output,
     what: SearchOptions,
@@ -268,6 +274,19 @@ def _track_search_progress(output: Output) -> Iterator[_SearchCounter]:
 @queue_argument
 @ids_argument
 @click.pass_obj
+@history_option(
+    "retry",
+    "Select finished jobs from the backup, and add those that were removed again.",
+    until=until_option,
+    again=click.option(
+        "--again", is_flag=True, help="With --history, include jobs that were already run again."
+    ),
+    new_ids=click.option(
+        "--new-ids",
+        is_flag=True,
+        help="With --history, add a job even if its custom ID or deduplication ID is in use.",
+    ),
+)
 def retry(
     output: Output,
     what: SearchOptions,
@@ -285,7 +304,7 @@ def retry(
     Retries all failed jobs in the queue, unless you pass job IDs or filters. Shows what will be
     retried and asks for confirmation first.
     """
-    search = what.to_search((), ids)
+    search = what.to_search(("completed",) if what.result else (), ids)
     return _run_job_action(
         output,
         action="retry",

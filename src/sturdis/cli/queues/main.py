@@ -23,7 +23,9 @@ from sturdis.cli.queues import repair as queue_repair
 from sturdis.cli.queues import restore as queue_restore
 from sturdis.cli.queues.coverage import exit_code_for_read, search_progress
 from sturdis.cli.queues.group import QueuesGroup
+from sturdis.cli.queues.history_options import history_option, until_option
 from sturdis.cli.queues.options import ServerOptions, add_server_options, queue_argument
+from sturdis.cli.shared.durations import TIME_OR_AGE
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -132,6 +134,17 @@ def _warn_about_retry(output: Output, error: errors.TargetError) -> None:
 @queue_argument
 @click.argument("job", required=False, metavar="[ID]")
 @click.pass_obj
+@history_option(
+    "show",
+    "Show the job's life from the backup, even if it was removed.",
+    since=click.option(
+        "--since",
+        type=TIME_OR_AGE,
+        metavar="AGE",
+        help="With --history, only search this period, such as 2h, or since this time.",
+    ),
+    until=until_option,
+)
 def show(
     output: Output,
     target: str | None,

@@ -22,9 +22,14 @@ class StoreArgument(click.Argument):
     """The STORE argument, which defaults to STURDIS_BACKUP."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> Any:
-        """Return STURDIS_BACKUP, unless `--context` selects a deployment with its own backup."""
-        is_in_cluster = ctx.get_parameter_source("context") is ParameterSource.COMMANDLINE
-        return None if is_in_cluster or ctx.resilient_parsing else _read_location()
+        """Return the default location."""
+        return find_default_store(ctx)
+
+
+def find_default_store(ctx: click.Context) -> str | None:
+    """Return STURDIS_BACKUP, unless `--context` selects a deployment with its own backup."""
+    is_in_cluster = ctx.get_parameter_source("context") is ParameterSource.COMMANDLINE
+    return None if is_in_cluster or ctx.resilient_parsing else _read_location()
 
 
 def _read_location() -> str | None:
@@ -73,8 +78,8 @@ def find_backup_of(target: str | None) -> str | None:
     return _read_location() if is_same else None
 
 
-def require_own_backup(target: "TargetRequest", store: str) -> None:
-    """Refuse a restore into a server that was not passed explicitly, unless the backup is its own.
+def require_own_backup(target: "TargetRequest", store: str, flag: str = "--into") -> None:
+    """Refuse to add jobs to a server that was not passed with `flag`, unless the backup is its own.
 
     Raises:
         UsageError: `usage`.
@@ -94,10 +99,12 @@ def require_own_backup(target: "TargetRequest", store: str) -> None:
     except SturdisError as error:
         if error.code not in lease.OTHER_SERVER_CODES:
             raise
-        destination = shell_command("--into", server.commands.address or server.name)
+        is_from_env = is_store_from_env(click.get_current_context())
+        words = () if flag == "--into" else ("--archive", store)
+        destination = shell_command(flag, server.commands.address or server.name, *words)
         raise UsageError(
             "usage",
-            f"{BACKUP_ENV_VAR} is the backup of another server",
+            f"{BACKUP_ENV_VAR if is_from_env else store} is the backup of another server",
             why=f"{error.why}. The workers of this server would run the other server's jobs",
             do=f"only if this server has replaced the other one, add {destination}",
         ) from error

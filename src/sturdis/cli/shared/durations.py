@@ -1,11 +1,18 @@
 """Click parameter types for durations and timestamps."""
 
 import math
-from typing import Any
+import re
+import time
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from sturdis.text.units import parse_duration
+
+if TYPE_CHECKING:
+    FloatParamType = click.ParamType[float]
+else:  # ParamType is not generic before click 8.4.
+    FloatParamType = click.ParamType
 
 
 class Seconds(click.FloatRange):
@@ -50,3 +57,29 @@ def parse_timestamp(text: str) -> float:
     if parsed_time.tzinfo is None:
         raise click.BadParameter(f"{text!r} needs a time zone, {example}.")
     return parsed_time.timestamp()
+
+
+class TimeParamType(FloatParamType):
+    """Parses a time, or optionally an age such as 7d, into Unix seconds."""
+
+    name = "time"
+
+    def __init__(self, *, allows_age: bool) -> None:
+        self._allows_age = allows_age
+
+    def convert(
+        self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Convert the value."""
+        if isinstance(value, float):
+            return value
+        if not self._allows_age or re.match(r"\s*\d{4}-\d", value):
+            return parse_timestamp(value)
+        try:
+            return time.time() - parse_duration(value)
+        except ValueError as error:
+            self.fail(f"{error}.", parameter, ctx)
+
+
+TIME = TimeParamType(allows_age=False)
+TIME_OR_AGE = TimeParamType(allows_age=True)

@@ -1,4 +1,4 @@
-"""Implements `--context` for `restore` and `archive` by running the command in a pod."""
+"""Implements `--context` for commands that read the backup, by running the command in a pod."""
 
 import contextlib
 import functools
@@ -6,6 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from click.core import ParameterSource
 from sturdis import errors
 from sturdis.access import debug_log
 from sturdis.cli.shared import options, rerun
+from sturdis.cli.shared.durations import TimeParamType
 from sturdis.cli.shared.options import ClusterOptions, Command
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import get_text_width, is_terminal
@@ -50,7 +52,7 @@ def cluster_options(command: Command) -> Command:
     ) -> Any:
         ctx = click.get_current_context()
         if where.is_cluster_selected(ctx.params.get("target")):
-            return _run_in_pod(ctx, where, spec_file, environment)
+            return run_in_pod(ctx, where, spec_file, environment)
         if spec_file or environment:
             raise UsageError(
                 "usage",
@@ -74,9 +76,10 @@ def _make_store_optional(ctx: click.Context, _option: click.Parameter, name: str
     return name
 
 
-def _run_in_pod(
+def run_in_pod(
     ctx: click.Context, where: ClusterOptions, spec_file: Path | None, environment: str | None
 ) -> int:
+    """Run the current command in a temporary pod, and return its exit code."""
     from sturdis.access.kubernetes.api import connect
     from sturdis.cli.shared.live import spinner
     from sturdis.data.restore import in_cluster
@@ -176,13 +179,15 @@ def _iter_explicit_options(ctx: click.Context) -> Iterator[str]:
         if option.is_flag:
             yield flag if value else option.secondary_opts[0]
         else:
-            values = value if option.multiple else (value,)
+            values = value if isinstance(value, tuple) else (value,)
             yield from (f"{flag}={_format_option_value(option, flag, item)}" for item in values)
 
 
 def _format_option_value(option: click.Option, flag: str, value: object) -> str:
     if isinstance(option.type, options.DurationParamType):
         return f"{value:f}s"
+    if isinstance(option.type, TimeParamType) and isinstance(value, float):
+        return datetime.fromtimestamp(value, UTC).isoformat()
     now_ms = time.time_ns() // 1_000_000
     return rerun.to_absolute_time(str(value), now_ms) if flag == "--to" else str(value)
 
@@ -195,10 +200,15 @@ def iter_implied_args(ctx: click.Context, archived: "BackupEndpoints") -> Iterat
         yield f"--server={task_pod.SERVER_BINARY_PATH}"
     if "target" in ctx.params:
         yield f"--target={archived.target}"
+    is_explicit = ctx.get_parameter_source("store") is ParameterSource.COMMANDLINE
+    if ctx.params.get("history"):
+        yield from () if is_explicit else (f"--archive={archived.store}",)
+        names = (ctx.params["queue"], ctx.params.get("job"), *ctx.params.get("ids", ()))
+        yield from ("--", *(name for name in names if name is not None))
+        return
     is_queue_restore = any(ctx.params.get(name) for name in ("loss", "queue", "all_queues"))
     if ctx.params.get("replace") is False and not is_queue_restore:
         yield "--replace"
-    is_explicit = ctx.get_parameter_source("store") is ParameterSource.COMMANDLINE
     yield from ("--", ctx.params["store"] if is_explicit else archived.store)
 
 

@@ -2,7 +2,8 @@
 
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli.shared import backup_env, completion, cost, recorded_spec
+from sturdis.cli.shared.durations import FloatParamType
 from sturdis.cli.shared.help import SharedOption
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
@@ -29,13 +31,12 @@ Command = Callable[..., Any]
 
 
 if TYPE_CHECKING:
-    _FloatParamType = click.ParamType[float]
     _StringParamType = click.ParamType[str]
 else:  # ParamType is not generic before click 8.4.
-    _FloatParamType = _StringParamType = click.ParamType
+    _StringParamType = click.ParamType
 
 
-class DurationParamType(_FloatParamType):
+class DurationParamType(FloatParamType):
     """Parses a duration with a unit, such as 90s, 1h30m or 2 days, into seconds."""
 
     name = "age"
@@ -116,6 +117,34 @@ store_argument = click.argument(
 """The STORE argument, which defaults to STURDIS_BACKUP, then to the local server's backup."""
 
 
+@contextmanager
+def using_backup_keys(key_files: Sequence[str], recipients: Sequence[str]) -> Iterator[None]:
+    """Use these keys in the block, or those of the local server whose backup is the default."""
+    from sturdis.data.archive.stores import keys
+
+    ctx = click.get_current_context()
+    uses_local_backup = ctx.get_parameter_source("store") is click.core.ParameterSource.DEFAULT
+    if uses_local_backup and not (key_files or keys.load(os.environ)):
+        from sturdis.access.local import archives
+
+        key_files, local_recipients = archives.detect_encryption_keys(_get_server_argument())
+        recipients = (*local_recipients, *(recipients or keys.get_recipients()))
+    with keys.using_keys(*key_files, recipients=recipients):
+        backup_env.shorten_suggested_commands()
+        yield
+
+
+key_file_option = click.option(
+    "--key-file",
+    "key_files",
+    type=click.Path(readable=False),
+    multiple=True,
+    metavar="FILE",
+    help="Key file for an encrypted backup, created with age-keygen. Can be repeated "
+    "(default: $STURDIS_KEY_FILE).",
+)
+
+
 def key_option(command: Command) -> Command:
     """Add `--key-file` and `--recipient`, which apply to every backup the command opens."""
 
@@ -123,17 +152,7 @@ def key_option(command: Command) -> Command:
     def wrapper(
         *arguments: Any, key_files: tuple[str, ...], recipients: tuple[str, ...], **kwargs: Any
     ) -> Any:
-        from sturdis.data.archive.stores import keys
-
-        ctx = click.get_current_context()
-        uses_local_backup = ctx.get_parameter_source("store") is click.core.ParameterSource.DEFAULT
-        if uses_local_backup and not (key_files or keys.load(os.environ)):
-            from sturdis.access.local import archives
-
-            key_files, local_recipients = archives.detect_encryption_keys(_get_server_argument())
-            recipients = (*local_recipients, *(recipients or keys.get_recipients()))
-        with keys.using_keys(*key_files, recipients=recipients):
-            backup_env.shorten_suggested_commands()
+        with using_backup_keys(key_files, recipients):
             return command(*arguments, **kwargs)
 
     with_recipients = click.option(
@@ -144,15 +163,7 @@ def key_option(command: Command) -> Command:
         help="Also encrypt for this public key, such as an offline recovery key. Requires "
         "--key-file. Can be repeated.",
     )(wrapper)
-    return click.option(
-        "--key-file",
-        "key_files",
-        type=click.Path(readable=False),
-        multiple=True,
-        metavar="FILE",
-        help="Key file for an encrypted backup, created with age-keygen. Can be repeated "
-        "(default: $STURDIS_KEY_FILE).",
-    )(with_recipients)
+    return key_file_option(with_recipients)
 
 
 server_binary_option = click.option(

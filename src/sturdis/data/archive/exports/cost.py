@@ -40,7 +40,7 @@ COMMANDS_PER_COUNT = 6
 COMMANDS_PER_QUEUE_READ = 3
 COMMANDS_PER_QUEUE_POLL = 3
 
-REQUESTS_PER_EXPORT = StorageRequestCounts(uploads=2, listings=2, reads=5)
+REQUESTS_PER_EXPORT = StorageRequestCounts(uploads=3, listings=3, reads=5)
 """Storage requests per export, excluding change log segments."""
 
 
@@ -58,7 +58,7 @@ def estimate(full: ExportRecord) -> BackupLoadEstimate:
             listings=(REQUESTS_PER_EXPORT.listings + has_bull) * exports,
             reads=TOKEN_READS_PER_DAY
             + REQUESTS_PER_EXPORT.reads * exports
-            + (0 if is_cached else segments),
+            + (0 if is_cached else 2 * segments),
             deletions=segments,
         )
 

@@ -19,6 +19,7 @@ from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import records, retention, storage
 from sturdis.data.archive.exports.chain_reader import ChainReader
 from sturdis.data.archive.exports.comparison import ServerComparison, compare
+from sturdis.data.archive.exports.journal import history
 from sturdis.data.archive.exports.journal import segments as journal
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
@@ -372,19 +373,6 @@ def _describe_recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
     return map(str, merged)
 
 
-def drop_journal(store: Store, before_ms: int, checkpoint: Callable[[], None]) -> None:
-    """Delete the change log segments that an export has made redundant.
-
-    Raises:
-        ArchiveError: `archive.store`.
-    """
-    names = journal.list_since(store, 0)
-    for name in sorted({*names} - {*journal.filter_since(names, before_ms)}):
-        checkpoint()
-        if not encryption.find_locked_period(store, name):
-            store.remove(name)
-
-
 def is_overdue(newest: ExportRecord, now_ms: int) -> bool:
     """Return whether the next export is overdue.
 
@@ -478,6 +466,8 @@ def prune(
     )
     needed_segments = journal.filter_since(listing.sizes, older_times[-1])
     names += tuple(sorted({*journal.filter_since(listing.sizes, 0)}.difference(needed_segments)))
+    ends = {name: history.parse_end(name) for name in listing.sizes}
+    names += tuple(name for name, end_ms in ends.items() if end_ms and end_ms <= older_times[-1])
     expired = ExpiredObjects(
         since_ms, names, sum(listing.sizes[name] for name in names), kept=undecryptable
     )

@@ -26,6 +26,7 @@ from sturdis.data.archive import notices
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import export_creation, inventory, restore_testing
 from sturdis.data.archive.exports.changes import ExportBaseline
+from sturdis.data.archive.exports.journal import history
 from sturdis.data.archive.exports.journal.recorder import (
     DEFAULT_INTERVALS,
     METERED_INTERVALS,
@@ -382,9 +383,11 @@ class ContinuousExporter:
         self._journal.register_export(
             record, {queue for loss in open_losses for queue in loss.queues}
         )
+        uploader = self._journal.uploader
         if previous:  # keep the previous export usable in case this one is damaged
             with suppress(ArchiveError):  # backups do not require delete permission
-                inventory.drop_journal(self._store, previous.time_ms, self._checkpoint)
+                store = uploader.store if uploader else self._store
+                history.retire_segments(store, previous.time_ms, self._checkpoint)
         return record
 
     def _report(self, record: ExportRecord, previous: ExportRecord | None) -> None:

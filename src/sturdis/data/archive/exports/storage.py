@@ -19,6 +19,7 @@ from sturdis.access.bullmq.export_format import BadLineError, QueueRecord
 from sturdis.data.archive import layout
 from sturdis.data.archive.exports import deltas
 from sturdis.data.archive.exports.chain_reader import ChainReader
+from sturdis.data.archive.exports.journal.history import HISTORY_PREFIX
 from sturdis.data.archive.exports.journal.segments import JOURNAL_PREFIX
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
@@ -69,7 +70,13 @@ def require_usable(store: Store) -> ExportListing:
     own_prefixes = (
         f"{stores.PROBE_NAME}-",
         *(
-            (EXPORTS_PREFIX, JOURNAL_PREFIX, layout.RESTORE_TESTS_PREFIX, layout.RESTORES_PREFIX)
+            (
+                EXPORTS_PREFIX,
+                JOURNAL_PREFIX,
+                HISTORY_PREFIX,
+                layout.RESTORE_TESTS_PREFIX,
+                layout.RESTORES_PREFIX,
+            )
             if objects.times
             else ()
         ),

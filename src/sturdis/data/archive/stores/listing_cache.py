@@ -22,7 +22,7 @@ MAX_AGE_SECONDS = 3300.0
 """Less than the time for which merged segments are kept, so that listed ones can still be read."""
 
 EXPORT_OBJECTS_PER_MAX_AGE = 10_000
-"""Nothing is merged in export mode, so a larger backup is listed less often: 3 GB a month."""
+"""Export mode keeps merged objects, so a larger backup is listed less often: 3 GB a month."""
 
 OVERLAP_OBJECTS = 4
 """How many known segments or exports are listed again. If one is gone, everything is listed."""

@@ -7,9 +7,9 @@ Every function raises `ArchiveError` with the code `archive.store` if the store 
 
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import copy_context
 
 from msgspec import Struct
@@ -202,37 +202,53 @@ def write(store: Store, name: str, header: SegmentHeader, lines: Sequence[bytes]
 
 
 def read(store: Store, names: Sequence[str]) -> Iterator[JournalSegment]:
-    """Yield segments in order, prefetching a few to hide the store's latency.
+    """Yield segments in order.
 
     Raises:
         FormatError: `format.newer`.
     """
+    with closing(download(store, names)) as contents:
+        yield from (parse(name, unpack(name, content)) for name, content in contents)
 
-    def download(name: str) -> bytes:
-        return listings.read_once(
-            store,
-            name,
-            lambda: b"".join(store.read(name)),
-            lambda content: len(content) <= MAX_REUSED_BYTES,
-        )
+
+def download(store: Store, names: Sequence[str]) -> Generator[tuple[str, bytes], None, None]:
+    """Yield each name with its stored bytes, or none if unreadable. A few are prefetched."""
+
+    def read_object(name: str) -> tuple[str, bytes]:
+        with suppress_codes(*key_periods.UNREADABLE_ERROR_CODES):
+            return name, listings.read_once(
+                store,
+                name,
+                lambda: b"".join(store.read(name)),
+                lambda content: len(content) <= MAX_REUSED_BYTES,
+            )
+        return name, b""
 
     pool = ThreadPoolExecutor(DOWNLOAD_CONCURRENCY)
-    pending: deque[tuple[str, Future[bytes]]] = deque()
+    pending: deque[Future[tuple[str, bytes]]] = deque()
     try:
         for name in names:
-            pending.append((name, pool.submit(copy_context().run, download, name)))
+            pending.append(pool.submit(copy_context().run, read_object, name))
             if len(pending) > DOWNLOAD_CONCURRENCY:
-                yield _parse(*pending.popleft())
+                yield pending.popleft().result()
         while pending:
-            yield _parse(*pending.popleft())
+            yield pending.popleft().result()
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def _parse(name: str, download: Future[bytes]) -> JournalSegment:
+def unpack(name: str, stored: bytes) -> bytes:
+    """Decompress a segment. The result is empty if it is unreadable."""
+    with suppress_codes(*key_periods.UNREADABLE_ERROR_CODES):
+        return b"".join(decompress(name, (stored,)))
+    return b""
+
+
+def parse(name: str, content: bytes) -> JournalSegment:
+    """Parse a decompressed segment. Raises the same errors as `read`."""
     time_ms = parse_timestamp(name) or 0
-    with suppress(ValueError), suppress_codes(*key_periods.UNREADABLE_ERROR_CODES):
-        header_line, *block_lines = b"".join(decompress(name, (download.result(),))).splitlines()
+    with suppress(ValueError):
+        header_line, *block_lines = content.splitlines()
         formats.require_readable(name, header_line, VERSION)
         blocks = [formats.decode(line, JournalBlock) for line in block_lines]
         return JournalSegment(name, time_ms, formats.decode(header_line, SegmentHeader), blocks)

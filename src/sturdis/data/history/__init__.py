@@ -1,0 +1,1 @@
+"""Finds past jobs in a backup, and adds them again. See docs/history.md."""

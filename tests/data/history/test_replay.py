@@ -1,0 +1,181 @@
+"""`queues retry --history` adds each finished job again once, as the library would."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.errors import CHECK_FAILED, USAGE
+from tests.data.history.sites import MARKS, application, list_events, query, replay, run_history
+from tests.support.backup_sites import StreamEnv
+from tests.support.running import sturdis
+from tests.support.servers import wait_until
+
+pytestmark = MARKS
+
+GONE = {"removeOnComplete": True, "removeOnFail": True}
+BY_RESULT = ("--result", "[{}]")
+
+
+def list_skip_codes(report):
+    return sorted(job["code"] for job in report["skipped"])
+
+
+def describe_queue(server, name):
+    """Return a queue's jobs, lists and events, without what depends on the time."""
+    contents = {}
+    for key in server.call("KEYS", f"bull:{name}:*"):
+        suffix, kind = key.split(b":", 2)[2], server.call("TYPE", key)
+        if kind == b"hash" and not suffix.startswith(b"sturdis"):
+            words = server.call("HGETALL", key)
+            value = dict(zip(words[::2], words[1::2], strict=True)) | {b"timestamp": None}
+            value[b"opts"] = json.loads(value.get(b"opts", "{}")) | {"timestamp": None}
+        elif kind == b"stream":
+            value = [words for _id, words in server.call("XRANGE", key, "-", "+")]
+        else:
+            reads = {b"list": ("LRANGE", key, 0, -1), b"zset": ("ZRANGE", key, 0, -1, "WITHSCORES")}
+            value = server.call(*reads.get(kind, ("GET", key))) if kind != b"hash" else None
+        if value is not None:
+            contents[suffix] = value, server.call("PTTL", key) > 0
+    return contents
+
+
+@pytest.mark.parametrize("is_paused", [False, True], ids=["running", "paused"])
+@pytest.mark.parametrize(
+    "package", ["bullmq", "bullmq-5", "bullmq-4", "bullmq-3", "bull-4", "bull"]
+)
+def test_copies_equal_the_jobs_that_the_library_adds(env, package, is_paused):
+    variants = [{}, {"lifo": True}, {"priority": 3}, {"priority": 1}, {"jobId": "order-7"}]
+    if package in ("bullmq", "bullmq-5"):
+        variants += [{"deduplication": {"id": "a"}}, {"deduplication": {"id": "b", "ttl": 600_000}}]
+    options = [{**GONE, "attempts": 2, **variant} for variant in variants]
+    with application(env, package) as app:
+        with env.backed_up():
+            for number, option in enumerate(options):
+                app.add(f"order-{number}", option, result=[{}])
+                app.work()
+        env.server.call("FLUSHALL")
+    with application(env, package) as app:
+        for name in ("mails", "twin"):
+            app.run(f"await queue('{name}').add('first', {{}})")
+            app.run(f"await queue('{name}').pause()" * is_paused)
+        for number, option in enumerate(options):
+            arguments = json.dumps(["job", {"order": f"order-{number}", "result": [{}]}, option])
+            app.run(f"await queue('twin').add(...{arguments})")
+        version = {"bullmq-4": ("--bullmq-version", "4"), "bullmq-3": ("--bullmq-version", "3")}
+        assert replay(env, *BY_RESULT, *version.get(package, ()))["changed_jobs"] == len(options)
+
+    env.restart(env.save())
+    assert describe_queue(env.server, "mails") == describe_queue(env.server, "twin")
+
+
+@pytest.mark.parametrize("mode", ["stream", "exports"])
+def test_second_run_adds_nothing_even_after_a_flush(env):
+    with application(env) as app:
+        with env.backed_up():
+            app.add("removed", {**GONE, "delay": 50}, result=[{}])
+            app.add("kept", result=[{}])
+            app.add("sent", GONE, result="sent")
+            wait_until(lambda: len(query(env, "find")["jobs"]) == 3, "the backup has the jobs")
+            app.work()
+        with env.backed_up():
+            assert replay(env, *BY_RESULT, "--dry-run")["changed_jobs"] == 0
+            assert replay(env, *BY_RESULT)["changed_jobs"] == 2
+            assert replay(env, *BY_RESULT)["changed_jobs"] == 0
+            app.work()
+        env.server.call("FLUSHALL")
+        report = replay(env, *BY_RESULT)
+
+        assert (report["changed_jobs"], list_skip_codes(report).count("replayed")) == (0, 2)
+        assert {order: entry["runs"] for order, entry in app.record.items()} == {
+            "removed": 2, "kept": 2, "sent": 1,
+        }  # fmt: skip
+        assert list_events(query(env, "show", "mails", "1")["jobs"][0])[-1] == "replayed"
+
+
+def test_again_repeats_the_original_but_not_its_copy(env):
+    with application(env) as app, env.backed_up():
+        app.add("order-1", {**GONE, "jobId": "order-1"}, result=[{}])
+        for options in ((), ("--again",)):
+            app.work()
+            env.catch_up()
+            assert replay(env, *BY_RESULT, *options)["changed_jobs"] == 1
+        app.work()
+        assert app.record["order-1"]["runs"] == 3
+
+
+def test_concurrent_runs_add_each_job_once(env):
+    with application(env) as app, env.backed_up():
+        app.run(
+            "for (let n = 0; n < 250; n++) "
+            "await put({ order: n, fails: 1 }, { removeOnFail: true })"
+        )
+        app.work()
+    with ThreadPoolExecutor() as pool:
+        reports = [*pool.map(lambda _: replay(env, "--reason", "no route"), range(3))]
+
+    assert sum(report["changed_jobs"] for report in reports) == env.unfinished("mails") == 250
+
+
+def test_marks_in_redis_cover_a_run_that_stored_no_record(env):
+    with application(env) as app, env.backed_up():
+        app.add("order-1", GONE, result=[{}])
+        app.work()
+    replay(env, *BY_RESULT)
+    for record in (env.folder / "store/restores").glob("replay-*"):
+        record.unlink()
+
+    assert list_skip_codes(replay(env, *BY_RESULT)) == ["replayed"]
+
+
+def test_skips_and_lists_the_jobs_that_cannot_run_alone(env):
+    with application(env) as app, env.backed_up():
+        app.run(
+            "const node = (order, children) => ({ name: 'job', queueName: 'mails', "
+            "data: { order }, opts: { removeOnComplete: true }, children });"
+            "await flows.add(node('p', [node('c')]));"
+            "await queue('mails').upsertJobScheduler('tick', { every: 50, limit: 1 }, "
+            "{ name: 'job', opts: { removeOnComplete: true } })"
+        )
+        for order in ("old", "new"):
+            app.add(order, {**GONE, "jobId": "shared"}, "job" if order == "old" else "other")
+            app.work()
+        app.add("deduplicated", {**GONE, "deduplication": {"id": "once", "ttl": 600_000}})
+        app.work()
+        app.add("waiting")
+
+    report = replay(env, "--name", "job", "--state", "completed")
+    assert list_skip_codes(report) == ["deduplication", "flow", "flow", "id", "scheduled"]
+    assert list_skip_codes(replay(env, "shared", code=CHECK_FAILED)) == ["ambiguous"] * 2
+    report = replay(env, "--name", "job", "--state", "completed", "--new-ids")
+    assert (report["changed_jobs"], env.unfinished("mails")) == (2, 3)
+
+
+def test_requires_a_filter_and_a_confirmation(env):
+    with application(env) as app, env.backed_up():
+        app.add("order-1", GONE, fails=1)
+        app.work()
+
+    assert "specify which jobs" in run_history(env, "retry", "mails", "--yes", code=USAGE).stderr
+    result = sturdis(
+        "queues", "retry", env.url, "mails", "1", "--history", "--archive", env.address
+    )
+    assert "1 job in bull:mails will run again" in result.stderr
+    assert (result.returncode != 0, env.unfinished("mails")) == (True, 0)
+
+
+def test_refuses_the_default_backup_for_another_server(env, tmp_path, monkeypatch):
+    with application(env) as app, env.backed_up(), ExitStack() as stack:
+        app.add("order-1", GONE, fails=1)
+        app.work()
+        (tmp_path / "other").mkdir()
+        other = StreamEnv(tmp_path / "other", stack)
+        other.plant("mails", 1)
+        monkeypatch.setenv("STURDIS_BACKUP", env.address)
+        env.catch_up()
+        result = sturdis("queues", "retry", other.url, "mails", "1", "--history", "--yes")
+        assert "is the backup of another server" in result.stderr
+        monkeypatch.setenv("REDIS_URL", env.url)
+        assert sturdis("queues", "retry", "mails", "1", "--history", "--yes").returncode == 0
+        assert (other.unfinished("mails"), env.unfinished("mails")) == (1, 1)
