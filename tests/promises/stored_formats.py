@@ -125,7 +125,7 @@ FORMATS = {
         written=written_shapes.export_delta,
     ),
     "journal": Format(
-        "data.archive.exports.journal.segments",
+        "data.archive.exports.journal.segments data.archive.exports.journal.history",
         {
             "header": "data.archive.exports.journal.segments:SegmentHeader",
             "block": "data.archive.exports.journal.segments:JournalBlock",
@@ -221,12 +221,12 @@ NOT_STORED = {
         model.spec.inline_yaml deploy.apply.comparison.selectors text.redaction""",
     "requests to Kubernetes, Redis or a child process": """
         access.kubernetes.api access.kubernetes.credentials access.kubernetes.session
-        access.bullmq.restore.destination protect.backup model.pod_caller
+        access.bullmq.restore.destination data.history.replay_rules protect.backup model.pod_caller
         cli.protect.backup_child
         data.restore.maintenance drill.load.process health.verify.write_tests queues.board""",
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.review.period data.ledger.lines
-        data.archive.stores.contract
+        data.archive.stores.contract data.history.query
         data.archive.stores.caching_store data.archive.stores.store
         data.archive.stream.loss.job_inventory data.archive.stream.writer.resync_gate
         data.archive.stream.loss.expiries data.restore.transfer health.doctor.logs.consoles

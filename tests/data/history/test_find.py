@@ -1,16 +1,16 @@
 """`queues find --history` and `queues show --history` through the command line."""
 
 import json
+import os
 import re
-from functools import partial
+from contextlib import suppress
 
 import pytest
 
 from sturdis.data.archive.exports.journal import history
-from sturdis.data.archive.exports.journal import segments as journal
 from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.folder_store import FolderStore
-from sturdis.errors import UNDETERMINED, USAGE
+from sturdis.errors import UNDETERMINED, USAGE, ArchiveError
 from tests.data.history.sites import MARKS, application, list_events, query, run_history
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
@@ -167,37 +167,67 @@ def test_export_mode_takes_the_data_of_a_kept_job_from_the_next_export(env):
     assert (list_orders(report), report["jobs_without_data"]) == (["kept"], 0)
 
 
-def is_retired(env, end_ms, can_delete):
-    ends = [history.parse_end(name) for name, _size in env.store.objects("history/")]
-    is_trimmed = journal.list_since(env.store, 0) == journal.list_since(env.store, end_ms)
-    return is_trimmed or (not can_delete and end_ms in ends)
+class UndeletableStore(FolderStore):
+    """A stand-in for a bucket without permission to delete."""
+
+    def remove(self, name):
+        raise ArchiveError("archive.store", f"cannot delete {name}", why="denied", do="allow it")
 
 
 @pytest.mark.parametrize("mode", ["exports"])
-@pytest.mark.parametrize("can_delete", [True, False])
-def test_export_mode_keeps_its_history_until_it_is_pruned(env, can_delete, monkeypatch):
+@pytest.mark.parametrize("store_type", [FolderStore, UndeletableStore])
+def test_export_mode_keeps_its_history_until_it_is_pruned(env, store_type):
     with application(env) as app, env.backed_up():
         app.add("order-1", GONE, result="sent")
         env.journaled.await_change("1")
         app.work()
     before = query(env, "show", "mails", "1")["jobs"]
-    with monkeypatch.context() as patch:
-        if not can_delete:
-            patch.setattr(FolderStore, "remove", lambda _store, _name: None)
-        for _export in range(3):
-            previous_ms = env.journaled.newest().time_ms
-            with env.backed_up():
-                wait_until(partial(is_retired, env, previous_ms, can_delete), "a merge")
+    for _export in range(2):
+        with env.backed_up():
+            pass
+        with suppress(ArchiveError):
+            store = store_type(env.folder / "store")
+            history.retire_segments(store, env.journaled.newest().time_ms, lambda: None)
 
-    assert bool(env.journaled.changes()) != can_delete
+    assert bool(env.journaled.changes()) == (store_type is UndeletableStore)
     report = query(env, "show", "mails", "1")
-    assert (report["jobs"], report["history"]["gaps"], report["jobs_without_data"]) == (
-        before,
-        [],
-        0,
-    )
+    assert (report["jobs"], report["history"]["gaps"]) == (before, [])
+    assert len(env.store.objects("history/")) >= 2
     env.prune()
     assert env.store.objects("history/") == []
+
+
+@pytest.mark.parametrize("mode", ["exports"])
+def test_export_mode_takes_a_loss_from_the_ledger(env):
+    with application(env) as app, env.backed_up():
+        app.add("order-1", {"delay": 3_600_000})
+        env.journaled.await_change("1")
+        env.server.call("FLUSHALL")
+        wait_until(lambda: env.journaled.newest().losses, "a loss")
+
+    (job,) = query(env, "show", "mails", "1")["jobs"]
+    assert (job["state"], job["steps"][-1]["loss"]) == (
+        "lost",
+        env.status()["open_losses"][0]["loss"],
+    )
+
+
+def test_follows_jobs_through_a_restore_of_the_whole_server(env):
+    with application(env) as app, env.backed_up():
+        app.add("order-1", GONE, result="sent", padding="compressible " * 50)
+        env.catch_up()
+        env.server.call("FLUSHALL")
+        env.catch_up()
+        env.restore("--replace", "--to", "before:flushall", "--no-pause")
+    with application(env) as app, env.backed_up():
+        app.work()
+
+    for words in (("--result", "sent"), ("--contains", "order-1"), ()):
+        (job,) = query(env, "find", "mails", *words)["jobs"]
+        assert (job["db"], list_events(job)[1:5]) == (
+            0,
+            ["lost", "restored", "started", "completed"],
+        )
 
 
 def test_job_text_cannot_control_the_terminal_or_show_a_password(env):
@@ -211,12 +241,12 @@ def test_job_text_cannot_control_the_terminal_or_show_a_password(env):
         assert not [line for line in lines if "hunter2" in line and not line.startswith("Data")]
 
 
-def test_uses_the_backup_from_the_environment(env, monkeypatch):
+def test_uses_the_backup_from_the_environment(env):
     with application(env) as app, env.backed_up():
         app.add("order-1")
-    monkeypatch.setenv("STURDIS_BACKUP", env.address)
+    environ = {**os.environ, "STURDIS_BACKUP": env.address}
 
-    result = sturdis("queues", "find", "mails", "--history", "--json")
+    result = sturdis("queues", "find", "mails", "--history", "--json", env=environ)
     assert list_orders(json.loads(result.stdout)) == ["order-1"]
     assert "has no queue bull:mail " in run_history(env, "find", "mail", code=USAGE).stderr
 

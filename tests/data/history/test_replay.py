@@ -1,6 +1,7 @@
 """`queues retry --history` adds each finished job again once, as the library would."""
 
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -120,13 +121,49 @@ def test_concurrent_runs_add_each_job_once(env):
 
 def test_marks_in_redis_cover_a_run_that_stored_no_record(env):
     with application(env) as app, env.backed_up():
-        app.add("order-1", GONE, result=[{}])
+        app.add("removed", GONE, result=[{}])
+        app.add("kept", result=[{}])
         app.work()
-    replay(env, *BY_RESULT)
+        env.catch_up()
+        replay(env, *BY_RESULT)
+        app.work()
     for record in (env.folder / "store/restores").glob("replay-*"):
         record.unlink()
 
-    assert list_skip_codes(replay(env, *BY_RESULT)) == ["replayed"]
+    for _run in range(2):
+        assert list_skip_codes(replay(env, *BY_RESULT)) == ["copy", "replayed", "replayed"]
+        env.server.call("FLUSHALL")
+
+
+@pytest.mark.parametrize("mode", ["stream", "exports"])
+def test_skips_a_failed_job_that_left_redis_unobserved(env):
+    with application(env) as app:
+        with env.backed_up():
+            app.add("kept", {"removeOnComplete": True}, fails=1)
+            app.add("removed", GONE, fails=1)
+            wait_until(lambda: len(query(env, "find")["jobs"]) == 2, "the backup has the jobs")
+            app.work()
+        app.run("await (await queue('mails').getJob('1')).retry()")
+        app.work()
+
+    report = replay(env, "--reason", "no route")
+    assert (list_skip_codes(report), report["changed_jobs"]) == (["unobserved"], 1)
+
+
+def test_leaves_a_lost_copy_and_a_lost_failed_job_to_restore(env):
+    with application(env) as app, env.backed_up():
+        app.add("copied", GONE, fails=1)
+        app.add("kept", fails=1)
+        app.work()
+        env.catch_up()
+        replay(env, "1")
+        env.server.call("FLUSHALL")
+        wait_until(
+            lambda: "lost" in list_events(query(env, "show", "mails", "3")["jobs"][0]), "a loss"
+        )
+
+    assert list_skip_codes(replay(env, "--reason", "no route")) == ["copy lost", "lost"]
+    assert list_skip_codes(replay(env, "1", "--again", code=CHECK_FAILED)) == ["copy lost"]
 
 
 def test_skips_and_lists_the_jobs_that_cannot_run_alone(env):
@@ -165,17 +202,22 @@ def test_requires_a_filter_and_a_confirmation(env):
     assert (result.returncode != 0, env.unfinished("mails")) == (True, 0)
 
 
-def test_refuses_the_default_backup_for_another_server(env, tmp_path, monkeypatch):
+def test_refuses_the_default_backup_for_another_server(env, tmp_path):
     with application(env) as app, env.backed_up(), ExitStack() as stack:
         app.add("order-1", GONE, fails=1)
         app.work()
         (tmp_path / "other").mkdir()
         other = StreamEnv(tmp_path / "other", stack)
         other.plant("mails", 1)
-        monkeypatch.setenv("STURDIS_BACKUP", env.address)
+        environ = {**os.environ, "STURDIS_BACKUP": env.address}
         env.catch_up()
-        result = sturdis("queues", "retry", other.url, "mails", "1", "--history", "--yes")
+        result = sturdis(
+            "queues", "retry", other.url, "mails", "1", "--history", "--yes", env=environ
+        )
         assert "is the backup of another server" in result.stderr
-        monkeypatch.setenv("REDIS_URL", env.url)
-        assert sturdis("queues", "retry", "mails", "1", "--history", "--yes").returncode == 0
+        environ["REDIS_URL"] = env.url
+        assert (
+            sturdis("queues", "retry", "mails", "1", "--history", "--yes", env=environ).returncode
+            == 0
+        )
         assert (other.unfinished("mails"), env.unfinished("mails")) == (1, 1)

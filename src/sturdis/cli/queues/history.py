@@ -41,7 +41,9 @@ def _build_query(
     if since is not None and until is not None and since > until:
         raise click.UsageError("--since must not be later than --until.")
     end_ms = clock.now_ms() if until is None else round(1000 * until)
-    default_ms = 0 if search.ids else end_ms - DEFAULT_PERIOD_MS
+    since = search.failed_after if since is None else since
+    default_end_ms = min(end_ms, round(1000 * (search.failed_before or end_ms)))
+    default_ms = 0 if search.ids else default_end_ms - DEFAULT_PERIOD_MS
     return HistoryQuery(
         queue=None if queue is None else parse_queue_name(queue),
         search=msgspec.structs.replace(search, since=None),
@@ -58,7 +60,8 @@ def _search(
         yield from find_past_jobs(
             backup, query, coverage, lambda completed, total: show(label, completed, total, "bytes")
         )
-    if query.queue and not coverage.has_queue and coverage.is_readable:
+    is_searched = coverage.is_readable and query.until_ms >= coverage.since_ms
+    if query.queue and is_searched and not coverage.has_queue:
         raise UsageError(
             "usage",
             f"the backup at {backup.store} has no queue {query.queue} in that period",
@@ -88,12 +91,12 @@ def find(
         if not output.json:
             output.text(screens.format_row(job, with_queue=queue is None, with_header=not jobs))
         jobs.append(job)
+    coverage.is_stopped = len(jobs) == limit
     values = {
         "jobs": [*map(screens.job_to_dict, jobs)],
-        "is_limited": len(jobs) == limit,
         **screens.coverage_to_dict(query, coverage),
     }
-    summary = screens.format_matches(len(jobs), query, coverage, is_limited=len(jobs) == limit)
+    summary = screens.format_matches(len(jobs), query, coverage)
     output.print_result(values, "\n" * bool(jobs) + summary)
     return _get_exit_code(coverage)
 
@@ -165,7 +168,7 @@ def retry(
     unmatched = {*query.search.ids}.difference(*map(list_names, jobs))
     with server_options.open_connection(output, target, "queues retry", queue) as (conn, server, _):
         options = ReplayOptions(again, new_ids)
-        plan = replay.plan_replay(conn, backup.store, query, jobs, options=options, release=release)
+        plan = replay.plan_replay(conn, backup, query, jobs, options=options, release=release)
         notes = screens.format_notes(query, coverage, unmatched)
         text = screen.join_sections(screens.format_plan(plan, query), notes)
         done: list[replays.Replay] = []
@@ -174,6 +177,7 @@ def retry(
         elif plan.count:
             output.text(text + "\n", err=True)
             confirm_change(change_options, "no jobs were added")
+            planned_skips = len(plan.selection.skipped)
             entry: dict[str, object] = {"queue": plan.queue.base, "jobs": 0}
             label = "Adding jobs (Ctrl-C stops safely)"
             with (
@@ -187,7 +191,9 @@ def retry(
                     bar(label, len(done), plan.count, "jobs")
 
                 replay.execute(conn, backup.store, plan, record)
-            text = screens.format_result(plan, len(done))
+            text = screens.format_result(plan, len(done), planned_skips)
+        elif plan.unstored:
+            replays.save(backup.store, replays.build_name(), plan.queue, plan.unstored)
     values = {
         "target": server,
         **queue_name_fields(plan.queue),

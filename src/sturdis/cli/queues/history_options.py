@@ -69,7 +69,12 @@ def history_option(
             metavar="STORE",
             help="With --history, the backup location (default: $STURDIS_BACKUP).",
         )
-        decorators = (flag, store_option, *more.values(), options.key_file_option)
+        decorators: list[Callable[[Command], Command]] = [
+            flag,
+            store_option,
+            *more.values(),
+            options.key_file_option,
+        ]
         return functools.reduce(lambda inner, option: option(inner), reversed(decorators), dispatch)
 
     return decorate

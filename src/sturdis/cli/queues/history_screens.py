@@ -13,8 +13,17 @@ from sturdis.cli.queues.job_plans import (
 )
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.terminal import colorize
-from sturdis.data.history.jobs import Coverage, Gap, GapCause, PastJob, Step, StepKind
+from sturdis.data.history.jobs import (
+    UNREADABLE_CAUSES,
+    Coverage,
+    Gap,
+    GapCause,
+    PastJob,
+    Step,
+    StepKind,
+)
 from sturdis.data.history.query import HistoryQuery
+from sturdis.model.bullmq.queues import FINISHED_STATES
 from sturdis.model.bullmq.signature import extract_headline
 from sturdis.model.bullmq.text import escape_unprintable, to_text
 from sturdis.queues.lookup import JobDetail
@@ -31,10 +40,10 @@ MAX_GAPS_SHOWN = 10
 
 _STEP_TEXTS: Mapping[StepKind, str] = {
     "added": "added",
-    "started": "attempt {attempt} started",
-    "error": "attempt {attempt} failed: {detail}",
-    "failed": "attempt {attempt} failed, and was the last: {detail}",
-    "completed": "attempt {attempt} completed: {detail}",
+    "started": "{attempt} started",
+    "error": "{attempt} failed: {detail}",
+    "failed": "{attempt} failed, and was the last: {detail}",
+    "completed": "{attempt} completed: {detail}",
     "stalled": "stalled",
     "retried": "retried",
     "updated": "its data was changed",
@@ -53,6 +62,7 @@ _CAUSE_TEXTS = {
     b"flush": " in a flush",
     b"restart": " in a restart",
     b"rollback": " in a restart from an older snapshot",
+    b"replace": " by a restore of the whole server",
     b"drain": " in a drain",
     b"obliterate": " in an obliterate",
     b"eviction": " to eviction",
@@ -60,25 +70,27 @@ _CAUSE_TEXTS = {
 }
 
 _GAP_TEXTS: Mapping[GapCause, str] = {
-    "interrupted": "the backup was interrupted",
+    "interrupted": "the backup was not recording",
     "unrecorded": "there are only exports, and no change log",
     "damaged": "the backup is damaged",
     "encrypted": "none of the given keys can decrypt the backup",
 }
 
 _SKIP_TEXTS: "Mapping[SkipReason, str]" = {
-    "replayed": "was already run again (see --again)",
-    "copy": "is a copy from an earlier run",
-    "unfinished": "has not completed or failed",
-    "lost": "was lost (see `restore`)",
+    "replayed": "already queued again (see --again)",
+    "copy": "a copy from an earlier run",
+    "copy lost": "queued again, but that copy was lost (see `restore`)",
+    "unfinished": "not completed or failed",
+    "unobserved": "left Redis unobserved, so it may have been retried (see --again)",
+    "lost": "lost (see `restore`)",
     "unread": "ended before its data was read",
-    "flow": "belongs to a flow",
-    "scheduled": "was created by a scheduler",
-    "database": "is in another database",
-    "ambiguous": "shares its ID (pass ID@TIMESTAMP)",
+    "flow": "part of a flow",
+    "scheduled": "created by a scheduler",
+    "database": "in another database",
+    "ambiguous": "several jobs have had this ID (pass ID@TIMESTAMP)",
     "id": "another job has taken its ID (see --new-ids)",
     "deduplication": "its deduplication ID is in use (see --new-ids)",
-    "changed": "has changed in Redis",
+    "changed": "changed in Redis since the backup saw it",
 }
 
 
@@ -117,16 +129,12 @@ def format_row(job: PastJob, *, with_queue: bool, with_header: bool) -> str:
     return "\n".join((*(colorize(line, "bold") for line in lines[:-1]), lines[-1]))
 
 
-def format_matches(count: int, query: HistoryQuery, coverage: Coverage, *, is_limited: bool) -> str:
+def format_matches(count: int, query: HistoryQuery, coverage: Coverage) -> str:
     """Format the summary that follows the matches."""
     matches = pluralize(count, "match", "matches") if count else "No matches"
     where = f" of {query.queue.short_name}" if query.queue else ""
-    hint = "The search stopped there. To see later matches, increase --limit or pass --since."
-    return screen.join_sections(
-        screen.format_headline(f"{matches} in the backup{where}"),
-        screen.wrap_paragraph(hint * is_limited),
-        format_notes(query, coverage),
-    )
+    headline = screen.format_headline(f"{matches} in the backup{where}")
+    return screen.join_sections(headline, format_notes(query, coverage))
 
 
 def format_life(job: PastJob) -> str:
@@ -150,7 +158,7 @@ def format_life(job: PastJob) -> str:
 def _describe_step(step: Step) -> str:
     detail = _to_line(_get_detail(step), MAX_VALUE_LENGTH)
     text = _STEP_TEXTS[step.kind].format(
-        attempt=step.attempt or 1,
+        attempt=f"attempt {step.attempt}" if step.attempt else "an attempt",
         detail=detail or "(nothing)",
         renaming=detail and f" as {detail}",
         cause=_CAUSE_TEXTS.get(step.detail, ""),
@@ -163,12 +171,15 @@ def _get_period(query: HistoryQuery, coverage: Coverage) -> tuple[int, int]:
 
 
 def _list_gaps(query: HistoryQuery, coverage: Coverage) -> list[Gap]:
-    """Return the gaps that reach into the period, with adjacent ones merged."""
+    """Return the gaps that can affect the result, with adjacent ones merged."""
     gaps: list[Gap] = []
+    until_ms = coverage.until_ms if query.is_thorough else query.until_ms
     for gap in sorted(coverage.gaps):
         if gaps and gaps[-1].cause == gap.cause and gap.since_ms <= gaps[-1].until_ms:
             gaps[-1] = Gap(gaps[-1].since_ms, max(gaps[-1].until_ms, gap.until_ms), gap.cause)
-        elif gap.until_ms >= query.since_ms and gap.since_ms <= query.until_ms:
+        elif gap.cause in UNREADABLE_CAUSES or (
+            gap.until_ms >= query.since_ms and gap.since_ms <= until_ms
+        ):
             gaps.append(gap)
     return gaps
 
@@ -176,6 +187,8 @@ def _list_gaps(query: HistoryQuery, coverage: Coverage) -> list[Gap]:
 def describe_period(query: HistoryQuery, coverage: Coverage) -> str:
     """Return which part of the requested period the backup has."""
     since_ms, until_ms = _get_period(query, coverage)
+    if coverage.is_stopped:
+        return "the search stopped at the limit. To see all matches, increase --limit"
     if not coverage.until_ms:
         return "the backup has nothing yet"
     if since_ms > until_ms:
@@ -237,7 +250,9 @@ def format_plan(plan: "ReplayPlan", query: HistoryQuery) -> str:
         )
     jobs = [*(copy.job for copy in selection.copies), *selection.existing]
     groups = Counter((job.state, _to_line(job.fields.get(b"name", b""), 30)) for job in jobs)
-    rows = [(f"{count:,}", *group) for group, count in groups.most_common(MAX_REASONS_SHOWN)]
+    rows: list[tuple[str, ...]] = [
+        (f"{count:,}", *group) for group, count in groups.most_common(MAX_REASONS_SHOWN)
+    ]
     if others := len(jobs) - sum(count for _, count in groups.most_common(MAX_REASONS_SHOWN)):
         rows.append((f"{others:,}", "", "(other names)"))
     times = sorted(job.time_ms for job in jobs)
@@ -255,12 +270,12 @@ def format_plan(plan: "ReplayPlan", query: HistoryQuery) -> str:
     )
 
 
-def format_result(plan: "ReplayPlan", count: int) -> str:
-    """Format the outcome of a replay."""
+def format_result(plan: "ReplayPlan", count: int, planned_skips: int) -> str:
+    """Format the outcome of a replay, with the skipped jobs if there are more than planned."""
     headline = f"Queued {pluralize(count, 'job')} again in {plan.queue}"
     return screen.join_lines(
         screen.format_headline(headline, "green" if count else "yellow"),
-        _format_skipped(plan, "Skipped {}:"),
+        _format_skipped(plan, "Skipped {}:") * (len(plan.selection.skipped) > planned_skips),
     )
 
 
@@ -278,11 +293,12 @@ def job_to_dict(job: PastJob) -> dict[str, object]:
         for step in job.steps
     ]
     values = job_screen.job_to_dict(JobDetail(job.queue, job.state, RawJob(job.id, fields)))
+    ends = (step for step in job.steps if step.kind in FINISHED_STATES)
     unrecorded = ("logs", "children", "due")
     return {name: value for name, value in values.items() if name not in unrecorded} | {
         "db": job.db,
         "reference": to_text(job.reference) if job.first_fields else None,
-        "attempts": job.attempts,
+        "attempts": job.attempts if all(step.attempt for step in ends) else None,
         "time_ms": job.time_ms,
         "steps": steps,
     }
@@ -315,6 +331,7 @@ def coverage_to_dict(query: HistoryQuery, coverage: Coverage) -> dict[str, objec
     ]
     return {
         "history": {"since_ms": since_ms, "until_ms": until_ms, "gaps": gaps},
+        "is_limited": coverage.is_stopped,
         "jobs_without_data": coverage.unread_jobs,
         "unevaluated": len(query.unevaluated.reasons),
     }

@@ -1,19 +1,20 @@
 """Finds the commands of interest in a segment of the replication stream, and interprets them."""
 
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import hiredis
 
+from sturdis.data.archive.records.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.stream.parsing import WriteCommand, has_flush
 from sturdis.model.bullmq import events
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.text import to_text
 
-HASH_WRITES = (b"HSET", b"HMSET")
-
 MAX_NEEDLE_KEYS = 4
 """For more keys, extracting all keys from a segment is faster than searching for each."""
+
+MAX_PATTERN_KEYS = 50
 
 _MULTI = b"*1\r\n$5\r\nMULTI\r\n"
 _FEED_BYTES = 1 << 13
@@ -66,31 +67,41 @@ def parse_event(name: bytes, words: Sequence[bytes], time_ms: int) -> tuple[byte
     return None
 
 
-def pair_fields(words: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Return the fields of one of `HASH_WRITES`."""
-    return dict(zip(words[2::2], words[3::2], strict=False))
-
-
 class KeySearch:
     """Tells whether bytes may write to one of `keys`, which can grow, or to any if it is None."""
 
-    def __init__(self, prefix: bytes, keys: Collection[bytes] | None) -> None:
+    def __init__(self, prefix: bytes, keys: set[bytes] | None) -> None:
         self._prefix = prefix
         self._keys = keys
+        self._found: set[bytes] = set()
         start = re.escape(prefix) or rb"(?<=\n)[^\r:$*]*:"
         self._pattern = re.compile(rb"%b[^\r]*" % start)
 
     def __call__(self, data: bytes) -> bool:
         """Search the bytes."""
-        keys = self._keys
-        if keys is None:
-            is_hit = self._prefix in data
-        elif len(keys) <= MAX_NEEDLE_KEYS:
-            is_hit = any(_has_key(data, key) for key in keys)
-        else:
-            found = {*self._pattern.findall(data)}
-            is_hit = any(key.removesuffix(_LOCK_SUFFIX) in keys for key in found)
-        return is_hit or ((b"LUSH" in data or b"lush" in data) and has_flush(data))
+        self._found = self._extract_keys(data)
+        is_hit = self._prefix in data if self._keys is None else bool(self._found)
+        return is_hit or _may_empty_database(data)
+
+    def narrow(self, body: bytes) -> Callable[[bytes], bool]:
+        """Return a faster search for the parts of `body`, which was searched last."""
+        # A restore can give a job a key that is not followed yet.
+        if self._keys is None or RESTORE_MARKERS_SUFFIX in body or _may_empty_database(body):
+            return self
+        if len(self._found) > MAX_PATTERN_KEYS:
+            return self
+        pattern = re.compile(rb"(?:%b)(?::lock)?\r\n" % b"|".join(map(re.escape, self._found)))
+        return lambda data: pattern.search(data) is not None
+
+    def _extract_keys(self, data: bytes) -> set[bytes]:
+        keys = self._keys or set()
+        if len(keys) <= MAX_NEEDLE_KEYS:
+            return {key for key in keys if _has_key(data, key)}
+        return {key.removesuffix(_LOCK_SUFFIX) for key in {*self._pattern.findall(data)}} & keys
+
+
+def _may_empty_database(data: bytes) -> bool:
+    return b"SWAPDB" in data or ((b"LUSH" in data or b"lush" in data) and has_flush(data))
 
 
 def _has_key(data: bytes, key: bytes) -> bool:

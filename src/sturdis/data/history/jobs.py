@@ -31,6 +31,7 @@ class Step(Struct):
     detail: bytes = b""
     """The result, the error, the cause of a deletion, or the job's new ID."""
     attempt: int = 0
+    """The attempt's number, or 0 if the earlier attempts were not all recorded."""
     loss: str = ""
     """The ID of the loss that the backup has recorded at this time."""
 
@@ -49,8 +50,8 @@ class PastJob(Struct, eq=False):
     attempts: int = 0
     """The number of attempts that have ended."""
     is_parent: bool = False
-    successor: bytes = b""
-    """The `reference` of the last job that has taken this one's ID."""
+    successors: set[bytes] = set()
+    """The `reference` of each later job with this one's custom ID."""
 
     @property
     def queue(self) -> Queue:
@@ -92,6 +93,8 @@ class PastJob(Struct, eq=False):
 GapCause = Literal["interrupted", "unrecorded", "damaged", "encrypted"]
 """`unrecorded` is a period in export mode with exports, but without a change log."""
 
+UNREADABLE_CAUSES: tuple[GapCause, ...] = ("damaged", "encrypted")
+
 
 class Gap(Struct, frozen=True, order=True):
     """A period whose jobs may be missing from the result."""
@@ -110,10 +113,12 @@ class Coverage(Struct):
     gaps: set[Gap] = set()
     unread_jobs: int = 0
     """The number of jobs that ended in the period before the backup could read their data."""
+    is_stopped: bool = False
+    """Whether the search was stopped early, so that it covers an unknown part of the period."""
     has_queue: bool = False
     """Whether the backup has any trace of the queue."""
 
     @property
     def is_readable(self) -> bool:
         """Whether everything that the backup has stored could be read."""
-        return all(gap.cause not in ("damaged", "encrypted") for gap in self.gaps)
+        return all(gap.cause not in UNREADABLE_CAUSES for gap in self.gaps)

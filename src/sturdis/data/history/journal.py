@@ -4,17 +4,21 @@ The change log has the events of every job, but its data only if the job still e
 read. Exports are only read where the change log cannot continue from the previous one.
 """
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from sturdis.access.bullmq.export_format import JobLine, is_in_flow
+from sturdis.access.local import clock
+from sturdis.data.archive import layout
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.chain_reader import ChainReader
 from sturdis.data.archive.exports.journal import history, segments
 from sturdis.data.archive.exports.journal.segments import JournalBlock, JournalSegment
-from sturdis.data.archive.exports.records import ExportListing, ExportRecord
+from sturdis.data.archive.exports.records import DeletionDetails, ExportListing, ExportRecord
+from sturdis.data.archive.records.losses import short_id
 from sturdis.data.archive.records.segments import DOWNLOAD_CONCURRENCY
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.history.jobs import Coverage, Gap, PastJob, Step
@@ -52,6 +56,11 @@ class JournalSearch:
         self._reader = ChainReader(store)
         self._export: ExportRecord | None = None
         self._needs_export = True
+        self._has_gap = False
+        """Whether events were missed since the last export that was read."""
+        self._followed: set[Queue] = set()
+        self._absent_ms: dict[Queue, int] = {}
+        """For each new queue, the time of the last export without it."""
         self._last_ms = self._last_export_ms = 0
         self._last_names: dict[str, str] = {}
         """The last segment of each backup process."""
@@ -108,15 +117,19 @@ class JournalSearch:
     ) -> Generator[tuple[int, ExportRecord | None], None, None]:
         """Yield the records of the exports and losses with their times. A damaged one is None."""
 
-        def read(file: tuple[int, bool]) -> tuple[int, ExportRecord | None]:
+        def read(file: tuple[int, bool, int]) -> tuple[int, ExportRecord | None]:
+            due_ms, is_export, time_ms = file
             with suppress_codes("archive.damaged"):
-                return file[0], storage.read_record(self._store, file[0], of_accident=file[1])
-            return file[0], None
+                return due_ms, storage.read_record(self._store, time_ms, of_accident=not is_export)
+            return due_ms, None
 
-        files = [(ms, False) for ms in listing.times] + [
-            (ms, True) for ms in listing.deletion_times
+        # A loss is named after the export before it, and is recorded by the next one.
+        times = (*listing.times, clock.now_ms())
+        losses = [
+            (times[bisect_right(listing.times, ms)], False, ms) for ms in listing.deletion_times
         ]
-        files = sorted(file for file in files if file[0] >= start_ms)
+        files = sorted((*losses, *((ms, True, ms) for ms in listing.times)))
+        files = [file for file in files if file[2] >= start_ms]
         with ThreadPoolExecutor(DOWNLOAD_CONCURRENCY) as pool:
             for first in range(0, len(files), RECORDS_PER_BATCH):
                 yield from pool.map(read, files[first : first + RECORDS_PER_BATCH])
@@ -135,15 +148,21 @@ class JournalSearch:
     def _apply_file(self, time_ms: int, record: ExportRecord | None) -> None:
         with suppress_codes("archive.damaged"):
             if record and record.accident:
-                step = Step(record.accident.noticed_ms, "lost", record.accident.kind.encode())
-                for slot, job in self._read_jobs(record):
-                    if not job.doubt:
-                        self._tracker.confirm_loss(slot, to_bytes(job.fields["timestamp"]), step)
+                self._apply_loss(record, record.accident)
                 return
             if record:
                 self._apply_export(record)
                 return
         self._record_gap(Gap(time_ms, time_ms, "damaged"))
+
+    def _apply_loss(self, record: ExportRecord, details: DeletionDetails) -> None:
+        self._needs_export = True  # the jobs may be back
+        loss = short_id(layout.format_time_ms(record.time_ms))
+        for slot, job in self._read_jobs(record):
+            step = Step(details.noticed_ms, "lost", details.kind.encode(), loss=loss)
+            if job.doubt:
+                step = Step(details.noticed_ms, "missing", loss=loss)
+            self._tracker.confirm_loss(slot, to_bytes(job.fields["timestamp"]), step)
 
     def _apply_export(self, record: ExportRecord) -> None:
         previous, self._export = self._export, record
@@ -155,19 +174,23 @@ class JournalSearch:
                 self._record_gap(Gap(previous.time_ms, record.time_ms, "unrecorded"))
         # The change log never reads a job that has completed, but an export may have it.
         has_completed = any(q.counts.get("completed") for q in record.queues if q.name in queues)
-        is_affordable = record.jobs <= MAX_REREAD_JOBS or record.time_ms == self._last_export_ms
+        is_affordable = record.jobs <= MAX_REREAD_JOBS
         if not has_completed:
             self._tracker.unread.clear()
         is_new = previous is None or not queues <= previous.queue_names
-        if not (is_new or self._needs_export or (self._tracker.unread and is_affordable)):
+        if previous:
+            self._absent_ms |= dict.fromkeys(queues - previous.queue_names, previous.time_ms)
+        is_needed = is_new or self._needs_export or record.time_ms == self._last_export_ms
+        if not (is_needed or (self._tracker.unread and is_affordable)):
             return
-        with self._tracker.reading_snapshot(Step(record.time_ms, "missing")):
+        absence = Step(record.time_ms, "missing")
+        with self._tracker.reading_snapshot(absence, is_expected=not self._has_gap):
             for slot, line in self._read_jobs(record):
                 if job := self._tracker.sight(slot, _encode(line.fields), record.time_ms):
                     job.base = Queue(line.prefix, line.queue).base_bytes
                     job.is_parent |= is_in_flow(line) and "parentKey" not in line.fields
         self._tracker.unread.clear()
-        self._needs_export = False
+        self._needs_export = self._has_gap = False
 
     def _read_jobs(self, record: ExportRecord) -> Iterator[tuple[Slot, JobLine]]:
         chunks = storage.read(self._store, record, self._reader)
@@ -179,7 +202,7 @@ class JournalSearch:
 
     def _record_gap(self, gap: Gap) -> None:
         self._coverage.gaps.add(gap)
-        self._needs_export = True
+        self._needs_export = self._has_gap = True
 
     def _apply_segment(self, segment: JournalSegment) -> None:
         header, writer = segment.header, segment.name.rpartition("-")[2]
@@ -199,17 +222,27 @@ class JournalSearch:
     def _apply_block(self, block: JournalBlock) -> None:
         tracker, prefix = self._tracker, block.name.key(b"")
         if block.gap:
-            self._record_gap(Gap(self._last_ms, block.time_ms, "interrupted"))
+            # A new queue can have had jobs at any time since the last export that lacks it.
+            since_ms = self._last_ms
+            if block.name not in self._followed and self._export:
+                since_ms = self._absent_ms.get(block.name, min(since_ms, self._export.time_ms))
+            self._record_gap(Gap(since_ms, block.time_ms, "interrupted"))
+        self._followed.add(block.name)
         if block.gap == "reset":
             tracker.delete_all(block.db, prefix, Step(block.time_ms, "missing"))
+        last_changes = {change.id: change for change in block.changes}
         for change in (*block.changes, *block.edits):
             if tracker.is_followed(key := prefix + to_bytes(change.id)):
-                self._apply_change(block, (block.db, key), change)
+                self._apply_change(
+                    block, (block.db, key), change, is_last=change is last_changes.get(change.id)
+                )
         for job in (*block.superseded, *block.removed, *block.deleted):
             step = Step(block.time_ms, "removed" if job in block.superseded else "deleted")
             tracker.delete((block.db, prefix + to_bytes(job)), step)
 
-    def _apply_change(self, block: JournalBlock, slot: Slot, change: JobChange) -> None:
+    def _apply_change(
+        self, block: JournalBlock, slot: Slot, change: JobChange, *, is_last: bool
+    ) -> None:
         tracker, base = self._tracker, block.name.base_bytes
         fields = _encode(change.fields or {})
         outcome = {b"returnvalue": to_bytes(change.detail)}
@@ -225,7 +258,9 @@ class JournalSearch:
         tracker.apply_event(block.db, base, event)
         if job := tracker.get(slot):
             job.is_parent |= not {"dependencies", "processed"}.isdisjoint(change.parts or ())
-            if change.state == "removed":
+            # A failed job is read unless it is gone, or a later change follows.
+            is_gone = change.state == "failed" and not fields and is_last
+            if change.state == "removed" or is_gone:
                 tracker.delete(slot, Step(event.time_ms, "removed"))
             elif job.state == "completed":  # its removal is not recorded
                 tracker.release(slot)

@@ -18,7 +18,7 @@ from sturdis.queues.find import JobSearch, UnevaluatedJobs
 MAX_RECORDING_LAG_MS = 70_000
 """How long after a write the backup can date it."""
 
-_UNESCAPED_RUN_PATTERN = re.compile(r"""[^\x00-\x1f\x7f"\\/<>&'+`=\u2028\u2029]*""")
+_UNESCAPED_RUN_PATTERN = re.compile(r"""[^\x00-\x1f\x7f"\\/<>&'+`=\u2028\u2029\ud800-\udfff]*""")
 """Matches text in which JSON encoders escape nothing, or only all characters outside ASCII."""
 
 _FAILURE_NEEDLES = (b"failedReason", b"maxStalledCount")

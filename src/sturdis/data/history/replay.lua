@@ -1,10 +1,10 @@
 -- Adds copies of finished jobs, with the same result as Queue.add without a delay.
--- ARGV, after the arguments of queue.lua: the suffix of the hash that maps jobs to their copies; the
--- timestamp; then eight values for each job: its reference; the copy that it had when it was planned;
+-- ARGV, after the arguments of queue.lua: the suffix of the hash that maps jobs to their copies; its
+-- TTL; the timestamp; then eight values for each job: its reference; the copy that it had in the plan;
 -- its custom ID, name, data, options, priority and deduplication ID.
 -- Returns a pair for each job, `added` and its ID or `skipped` and the reason, and the error that
 -- stopped the script, if any.
-local marks, timestamp = base .. ARGV[3], ARGV[4]
+local marks, marks_ttl, timestamp = base .. ARGV[3], ARGV[4], ARGV[5]
 local outcomes = {}
 
 local function find_conflict(reference, planned_copy, custom_id, deduplication_id)
@@ -51,7 +51,7 @@ local function add(reference, planned_copy, custom_id, name, data, encoded, prio
   if is_open then wake(is_empty and not is_listed) end
   emit_event("waiting", "jobId", id)
   write("HSET", marks, reference, id .. "@" .. timestamp)
-  write("EXPIRE", marks, HISTORY_TTL_SECONDS)
+  write("EXPIRE", marks, marks_ttl)
   local failure = commit()
   if failure then error(failure, 0) end
   if is_bull then redis.pcall("PUBLISH", base .. "waiting@null", id) end
@@ -59,7 +59,7 @@ local function add(reference, planned_copy, custom_id, name, data, encoded, prio
 end
 
 local _, failure = pcall(function()
-  for first = 5, #ARGV, 8 do table.insert(outcomes, add(unpack(ARGV, first, first + 7))) end
+  for first = 6, #ARGV, 8 do table.insert(outcomes, add(unpack(ARGV, first, first + 7))) end
 end)
 if type(failure) == "table" then failure = failure.err end
 return {outcomes, failure}

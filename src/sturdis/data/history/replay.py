@@ -4,18 +4,19 @@ The script that adds a copy also marks the job in Redis, which covers a crash an
 The marks are then stored in the backup, which covers a flush.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from msgspec import Struct
 
-from sturdis.access.bullmq import discovery, reader, scripts, version_detection
+from sturdis.access.bullmq import discovery, queues, reader, scripts, version_detection
 from sturdis.access.local import clock, signals
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.data.archive.records import replays
 from sturdis.data.archive.records.replays import Replay
+from sturdis.data.archive.status.interface import Backup
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.history.jobs import PastJob
+from sturdis.data.history.jobs import Coverage, PastJob
 from sturdis.data.history.query import HistoryQuery
 from sturdis.data.history.replay_rules import (
     JobCopy,
@@ -25,6 +26,8 @@ from sturdis.data.history.replay_rules import (
     SkipReason,
     select_replays,
 )
+from sturdis.data.history.search import find_past_jobs
+from sturdis.errors import UsageError
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_array, as_byte_strings
@@ -33,6 +36,7 @@ from sturdis.queues.change_rules import JobChangePlan
 from sturdis.queues.undo_file import UndoFile
 
 MARKS_SUFFIX = "sturdis:replayed"
+MARKS_TTL_SECONDS = 30 * 86_400
 
 BATCH_SIZE = 100
 MAX_BATCH_BYTES = 1 << 20
@@ -65,7 +69,7 @@ class ReplayPlan(Struct, frozen=True):
 
 def plan_replay(
     conn: RedisConnection,
-    store: Store,
+    backup: Backup,
     query: HistoryQuery,
     jobs: Sequence[PastJob],
     *,
@@ -82,7 +86,7 @@ def plan_replay(
     assert query.queue  # noqa: S101  the command requires one
     queue = query.queue
     located = Queue(queue.prefix, queue.name, conn.db or None)
-    stored = [*replays.iter_replays(store, located, query.since_ms)]
+    stored = [*replays.iter_replays(backup.store, located, query.since_ms)]
     pairs = [(to_bytes(replay.job), to_bytes(replay.copy)) for replay in stored]
     (reply,) = execute_pipeline(conn, [("HGETALL", queue.key(MARKS_SUFFIX))])
     words = as_byte_strings(reply)
@@ -91,10 +95,20 @@ def plan_replay(
         Replay(to_text(job), to_text(copy), int(copy.rpartition(b"@")[2]))
         for job, copy in marks.items() - {*pairs}
     ]
-    facts = _read_facts(conn, queue, jobs, [*pairs, *marks.items()])
+    pairs += marks.items()
+    facts = _read_facts(
+        conn, queue, jobs, pairs, _find_lost_copies(backup, query, jobs, dict(pairs))
+    )
     selection = select_replays(jobs, query.search.ids, facts, options)
     if not (selection.copies or selection.existing):
         return ReplayPlan(located, selection, marks, unstored)
+    if not queues.snapshot_queues(conn, [queue]):
+        raise UsageError(
+            "usage",
+            f"cannot add jobs to {queue}",
+            why="the queue is in the backup, but not on the server, so its version is unknown",
+            do="restore its lost jobs or start your application, and then try again",
+        )
     major = version_detection.detect_version(conn, queue, release)
     has_priority = any(
         copy.job.first_fields.get(b"priority", b"0") != b"0" for copy in selection.copies
@@ -107,8 +121,24 @@ def plan_replay(
     )
 
 
+def _find_lost_copies(
+    backup: Backup, query: HistoryQuery, jobs: Sequence[PastJob], copies: Mapping[bytes, bytes]
+) -> set[bytes]:
+    """Return the earlier copies of these jobs that a restore would bring back to run."""
+    if not (references := [copies[job.reference] for job in jobs if job.reference in copies]):
+        return set()
+    search = find.JobSearch((), ids=references)
+    copy_query = HistoryQuery(queue=query.queue, search=search, since_ms=query.since_ms)
+    found = [*find_past_jobs(backup, copy_query, Coverage())]
+    return {copy.reference for copy in found if copy.steps[-1].loss and not copy.is_finished}
+
+
 def _read_facts(
-    conn: RedisConnection, queue: Queue, jobs: Sequence[PastJob], pairs: list[tuple[bytes, bytes]]
+    conn: RedisConnection,
+    queue: Queue,
+    jobs: Sequence[PastJob],
+    pairs: list[tuple[bytes, bytes]],
+    lost_copies: set[bytes],
 ) -> ServerFacts:
     ids = [*{name for job in jobs for name in (job.id, job.original_id)}]
     current = chain.from_iterable(reader.read_fields(conn, queue, ids, (b"timestamp",)))
@@ -118,6 +148,7 @@ def _read_facts(
         db=conn.db or 0,
         copies=dict(pairs),
         all_copies={copy for job, copy in pairs if copy != job},
+        lost_copies=lost_copies,
         timestamps={job.id: job.fields[b"timestamp"] for job in current},
         held_ids={name for name, count in zip(names, counts, strict=True) if count},
     )
@@ -170,7 +201,14 @@ def _add_copies(conn: RedisConnection, plan: ReplayPlan) -> Iterator[Replay]:
         now_ms = clock.now_ms()
         arguments = chain.from_iterable(_list_arguments(copy, plan, now_ms) for copy in batch)
         reply = scripts.run(
-            conn, "replay", plan.queue, plan.release, MARKS_SUFFIX, now_ms, *arguments
+            conn,
+            "replay",
+            plan.queue,
+            plan.release,
+            MARKS_SUFFIX,
+            MARKS_TTL_SECONDS,
+            now_ms,
+            *arguments,
         )
         outcomes, *failures = reply if isinstance(reply, tuple) else ((), reply)
         for copy, outcome in zip(batch, as_array(outcomes), strict=False):
@@ -213,10 +251,12 @@ def _list_arguments(copy: JobCopy, plan: ReplayPlan, now_ms: int) -> tuple[bytes
 def _retry_in_place(conn: RedisConnection, plan: ReplayPlan) -> Iterator[Replay]:
     if plan.retry is None:
         return
+    key = plan.queue.key(MARKS_SUFFIX)
     pending = {job.id: job for job in plan.selection.existing}
     with UndoFile(None, server="", db=conn.db, reason="retry") as no_file:
         for step in change_rules.iter_steps(conn, plan.retry, no_file):
-            for job in step.changed:
-                reference = to_text(pending.pop(job).reference)
-                yield Replay(reference, reference, clock.now_ms())
+            references = [to_text(pending.pop(job).reference) for job in step.changed]
+            marks = [("HSET", key, to_bytes(name), to_bytes(name)) for name in references]
+            yield from (Replay(name, name, clock.now_ms()) for name in references)
+            execute_pipeline(conn, [*marks, ("EXPIRE", key, MARKS_TTL_SECONDS)])
     plan.selection.skipped.update(dict.fromkeys(pending.values(), "changed"))

@@ -12,8 +12,8 @@ from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.text import to_bytes, to_text
 
 SkipReason = Literal[
-    "replayed", "copy", "unfinished", "lost", "unread", "flow", "scheduled", "database",
-    "ambiguous", "id", "deduplication", "changed",
+    "replayed", "copy", "copy lost", "unfinished", "unobserved", "lost", "unread", "flow",
+    "scheduled", "database", "ambiguous", "id", "deduplication", "changed",
 ]  # fmt: skip
 """`id` and `deduplication` mean that another job has had the custom ID, or holds the other one."""
 
@@ -25,6 +25,7 @@ class ServerFacts(Struct, frozen=True, kw_only=True):
     copies: Mapping[bytes, bytes]
     """The last copy of each job that was run again, both as a `PastJob.reference`."""
     all_copies: Collection[bytes]
+    lost_copies: Collection[bytes]
     timestamps: Mapping[bytes, bytes]
     """The timestamp of the job that now has each ID."""
     held_ids: Collection[bytes]
@@ -91,11 +92,16 @@ def select_replays(
 
 def _find_obstacle(job: PastJob, facts: ServerFacts, options: ReplayOptions) -> SkipReason | None:
     scheduler_fields = identity.decode_scheduler_fields(job.first_fields)
+    is_in_redis = facts.timestamps.get(job.id) == job.fields.get(b"timestamp")
+    # A failed job can be restored, or be retried while the backup is not recording.
+    is_doubtful = job.state == "failed" and not (is_in_redis or options.again)
     obstacles: dict[SkipReason, object] = {
         "database": job.db != facts.db,
         "unread": not job.first_fields,
+        "copy lost": facts.copies.get(job.reference) in facts.lost_copies,
         "replayed": job.reference in facts.copies and not options.again,
-        "lost": job.state == "lost",
+        "lost": job.state == "lost" or (is_doubtful and job.steps[-1].loss),
+        "unobserved": is_doubtful and job.steps[-1].kind not in ("removed", "deleted"),
         "unfinished": not job.is_finished,
         "flow": job.is_parent or b"parentKey" in job.first_fields,
         "scheduled": identity.find_scheduled_run(to_text(job.id), scheduler_fields),
@@ -106,7 +112,7 @@ def _find_obstacle(job: PastJob, facts: ServerFacts, options: ReplayOptions) -> 
 def _plan_copy(
     job: PastJob, facts: ServerFacts, held_ids: set[bytes], options: ReplayOptions
 ) -> JobCopy | SkipReason:
-    was_reused = job.successor and job.successor not in facts.all_copies
+    was_reused = job.successors.difference(facts.all_copies)
     is_id_taken = job.has_custom_id and bool(was_reused or job.original_id in facts.timestamps)
     deduplication_id = job.first_fields.get(b"deid")
     is_held = deduplication_id in held_ids

@@ -6,7 +6,8 @@ next, is first scouted for the keys that write the query's clue. Only their comm
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise, takewhile
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store, list_backup_objects
 from sturdis.data.archive.stream.loss import review
 from sturdis.data.archive.stream.loss.deletions import PAUSE_GAP_MS, DeletionDetector
+from sturdis.data.archive.stream.loss.job_inventory import extract_hash_fields
 from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, iter_keys
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand, WriteUnit
 from sturdis.data.history import commands
@@ -80,6 +82,8 @@ class StreamSearch:
         self._read_size = self._total_size = 0
         self._is_continuous = False
         """Whether the tracker has missed no write since the last snapshot that it needed."""
+        self._staged: dict[Slot, Mapping[bytes, bytes]] = {}
+        """The jobs that RESTORE has written. `restore --replace` does so in a spare database."""
         self._losses: list[_RecordedLoss] = []
 
     def run(self) -> Iterator[PastJob]:
@@ -104,7 +108,7 @@ class StreamSearch:
         yield from self._tracker.finish()
 
     def _select_spans(self, chains: Sequence[Chain]) -> list[_Span]:
-        coverage, spans = self._coverage, []
+        coverage, spans = self._coverage, list[_Span]()
         starts = [chain.snapshots[0].time_ms for chain in chains]
         coverage.since_ms = min(starts, default=0)
         for chain, (start_ms, next_ms) in zip(chains, pairwise([*starts, 0]), strict=True):
@@ -144,7 +148,7 @@ class StreamSearch:
         for _stored, time_ms, body in self._read(
             span, objects, has_hit, lambda stored: stored.number < last_lead or not tracker.is_idle
         ):
-            for unit in commands.iter_units(body, has_hit):
+            for unit in commands.iter_units(body, has_hit.narrow(body)):
                 self._apply_unit(unit, time_ms)
             yield from tracker.pop_matches()
 
@@ -153,10 +157,12 @@ class StreamSearch:
         keys: set[bytes] = set()
         leads = _Leads(keys)
 
-        def has_needle(data: bytes) -> bool:
-            return any(needle in data for needle in clue.needles)
+        needles = (*clue.needles, b"RESTORE\r\n")  # its payload is compressed
 
-        def check(key: bytes, fields: dict[bytes, bytes]) -> bool:
+        def has_needle(data: bytes) -> bool:
+            return any(map(data.__contains__, needles))
+
+        def check(key: bytes, fields: Mapping[bytes, bytes]) -> bool:
             if is_lead := key.startswith(prefix) and clue.field in fields and clue.accepts(fields):
                 keys.add(key)
             return is_lead
@@ -256,6 +262,9 @@ class StreamSearch:
                 tracker.apply_event(db, *emitted)
             elif name.startswith((b"FLUSH", b"SWAPDB")):
                 self._apply_flush((db, name, words), time_ms)
+            elif name == b"RESTORE" and tracker.is_followed(words[1]):
+                if is_sighting(fields := _extract_fields(name, words)):
+                    self._staged[db, words[1]] = fields
             elif name.startswith(b"H") and tracker.is_followed(words[1]):
                 if deleted.pop((db, words[1]), None):
                     tracker.delete((db, words[1]), Step(time_ms, "removed"))
@@ -271,13 +280,15 @@ class StreamSearch:
     ) -> None:
         db, name, words = write
         tracker, slot = self._tracker, (db, words[1])
-        fields = commands.pair_fields(words) if name in commands.HASH_WRITES else {}
+        if staged := self._staged.pop(slot, None):
+            tracker.sight(slot, staged, time_ms)
+        fields = _extract_fields(name, words)
         if is_sighting(fields):
             keys = (key for _db, _name, other in unit for key in other[1:2])
             is_restore = any(key.endswith(RESTORE_MARKERS_SUFFIX) for key in keys)
             tracker.sight(slot, fields, time_ms, "restored" if is_restore else "returned")
             return
-        tracker.revive(slot, time_ms, ("missing",))
+        tracker.revive(slot, time_ms, ["missing"])
         if name == b"HDEL":
             fields = dict.fromkeys(words[2:], b"")
         elif name == b"HINCRBY" and (job := tracker.get(slot)):
@@ -286,9 +297,14 @@ class StreamSearch:
 
     def _apply_flush(self, write: WriteCommand, time_ms: int) -> None:
         db, name, words = write
-        if name == b"SWAPDB":  # `restore --replace`, whose jobs are only seen once they change
-            for swapped in words[1:]:
-                self._tracker.delete_all(int(swapped), b"", Step(time_ms, "missing"))
+        if name == b"SWAPDB":
+            first, second = map(int, words[1:])
+            swapped = {first: second, second: first}
+            for number in swapped:
+                self._tracker.delete_all(number, b"", Step(time_ms, "deleted", b"replace"))
+            for spare, key in [slot for slot in self._staged if slot[0] in swapped]:
+                fields = self._staged.pop((spare, key))
+                self._tracker.sight((swapped[spare], key), fields, time_ms, "restored")
         elif RESTORE_FLUSH_MARKER not in words:
             step = self._build_deletion(time_ms, name.decode().lower())
             self._tracker.delete_all(None if name == b"FLUSHALL" else db, b"", step)
@@ -324,13 +340,19 @@ def _list_losses(store: Store, sizes: dict[str, int]) -> list[_RecordedLoss]:
     return [_RecordedLoss(loss.time_ms, loss.kind, short_id(loss.point)) for loss in losses]
 
 
+def _extract_fields(name: bytes, words: Sequence[bytes]) -> Mapping[bytes, bytes]:
+    with suppress(ValueError, IndexError, RecordError):  # a payload from a newer server
+        return extract_hash_fields(name, words)
+    return {}
+
+
 def _iter_written_fields(
     unit: Sequence[WriteCommand], time_ms: int
-) -> Iterator[tuple[bytes, dict[bytes, bytes]]]:
+) -> Iterator[tuple[bytes, Mapping[bytes, bytes]]]:
     """Yield the keys and fields of jobs, including the outcomes that only an event has."""
     for _db, name, words in unit:
-        if name in commands.HASH_WRITES:
-            yield words[1], commands.pair_fields(words)
+        if fields := _extract_fields(name, words):
+            yield words[1], fields
         elif (emitted := commands.parse_event(name, words, time_ms)) and emitted[1].detail:
             base, event = emitted
             yield b"%b:%b" % (base, event.job or b""), dict(event.fields)

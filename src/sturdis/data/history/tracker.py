@@ -41,6 +41,8 @@ class JobTracker:
         self._jobs: dict[_Identity, PastJob] = {}
         self._present: dict[Slot, PastJob] = {}
         self._departed: dict[Slot, PastJob] = {}
+        self._custom_ids: dict[Slot, set[PastJob]] = {}
+        """The jobs whose ID another job may take."""
         self._unseen: set[Slot] = set()
         self.unread: set[Slot] = set()
         """Where jobs have ended without being sighted. The caller clears it."""
@@ -64,8 +66,9 @@ class JobTracker:
 
     def _can_change(self, job: PastJob) -> bool:
         exists = self._present.get((job.db, job.key)) is job
-        is_pending = self._query.is_thorough and (exists or job.has_custom_id)
-        return is_pending or job.state != "completed"
+        if self._query.is_thorough and (exists or job.has_custom_id):
+            return True
+        return job.state != "completed" or (exists and job not in self._reported)
 
     def is_followed(self, key: bytes) -> bool:
         """Return whether writes to a key are of interest."""
@@ -132,13 +135,12 @@ class JobTracker:
         return self._jobs.pop(_identify(job)) if job and not job.first_fields else None
 
     def _occupy(self, slot: Slot, job: PastJob, time_ms: int) -> None:
-        previous = self._present.get(slot) or self._departed.get(slot)
-        if previous is job:
-            self._present[slot] = job
+        if self._present.get(slot) is job:
             return
-        if previous and previous.steps[0].time_ms <= job.steps[0].time_ms:
-            previous.successor = job.reference
         self.delete(slot, Step(time_ms, "missing"))
+        for earlier in self._custom_ids.get(slot, ()):
+            if earlier is not job and earlier.steps[0].time_ms <= job.steps[0].time_ms:
+                earlier.successors.add(job.reference)
         self._present[slot] = job
 
     def _apply_sighting(self, job: PastJob, fields: Fields, time_ms: int) -> None:
@@ -180,6 +182,8 @@ class JobTracker:
             job.steps.append(Step(time_ms, "retried"))
         if started_ms := _parse_number(fields.get(b"processedOn", b""), 0):
             job.state = "unfinished"
+            if job.steps[1:]:  # a step without its own time is dated late
+                job.steps[-1].time_ms = min(job.steps[-1].time_ms, started_ms)
             job.steps.append(Step(started_ms, "started", attempt=job.attempts + 1))
         if fields.get(b"stacktrace") and b"failedReason" in fields:
             job.attempts += 1
@@ -194,7 +198,9 @@ class JobTracker:
         job.base = base  # a key alone does not show where the queue's name ends
         job.is_parent |= event.kind == "waiting-children"
         if event.kind in FINISHED_STATES:
+            is_counted = any(step.kind == "started" and step.attempt for step in job.steps[-3:])
             self._end(job, event.kind, event.detail, event.time_ms)
+            job.steps[-1].attempt *= is_counted
         elif event.kind == "stalled":
             job.steps.append(Step(event.time_ms, "stalled"))
 
@@ -237,6 +243,8 @@ class JobTracker:
         is_wanted = job in self._reported or job.key in self._requested_keys
         if may_return or is_wanted or self._query.matches(job):
             self._departed[slot] = job
+            if self._query.is_thorough and job.has_custom_id:
+                self._custom_ids.setdefault(slot, set()).add(job)
         else:
             del self._jobs[_identify(job)]
 
@@ -247,15 +255,20 @@ class JobTracker:
             self.delete(slot, step)
         elif job and job.steps[-1].kind in ("missing", "deleted"):
             job.steps[-1] = step
-            job.state = job.state if job.is_finished else "lost"
+            job.state = "lost" if step.kind == "lost" and not job.is_finished else job.state
 
     @contextmanager
-    def reading_snapshot(self, absence: Step) -> Iterator[None]:
-        """Delete the jobs that are not sighted in the block, unless it fails."""
+    def reading_snapshot(self, absence: Step, *, is_expected: bool = False) -> Iterator[None]:
+        """Delete the jobs that are not sighted in the block, unless it fails.
+
+        `is_expected` means that no event was missed, so an absent finished job was only removed.
+        """
         self._unseen = {*self._present}
         yield
         for slot in self._unseen:
-            self.delete(slot, absence)
+            job = self._present.get(slot)
+            was_removed = is_expected and job and job.is_finished
+            self.delete(slot, Step(absence.time_ms, "removed") if was_removed else absence)
 
 
 def _identify(job: PastJob) -> _Identity:

@@ -20,7 +20,7 @@ from sturdis.data.archive.exports.journal.recorder import (
     JournalRecorder,
     PollIntervals,
 )
-from sturdis.data.archive.exports.review import run as review
+from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.errors import TargetError
 from tests.data.restore.live.deployment import Deployment
 from tests.support.backup_sites import HOUR_MS, ExportsEnv, build_add_script, build_finish_script
@@ -57,22 +57,26 @@ def drain_and_run_the_remaining_id(env):
     env.app(build_finish_script("mails", 1))
 
 
+class InterruptedStore(FolderStore):
+    """Runs an action after a new export has read the server, when it opens the earlier export."""
+
+    def __init__(self, folder, action):
+        super().__init__(folder)
+        self._actions = [action]
+
+    def read(self, name):
+        if name.endswith(".jsonl.zst") and self._actions:
+            self._actions.pop()()
+        return super().read(name)
+
+
 @pytest.mark.parametrize("second_loss", ["none", "restart", "obliterate"])
-def test_job_that_ran_without_data_survives_a_restore_during_an_export(
-    env, monkeypatch, second_loss
-):
+def test_job_that_ran_without_data_survives_a_restore_during_an_export(env, second_loss):
     add_jobs_before_a_scheduled_one(env)
     first = env.export()
     drain_and_run_the_remaining_id(env)
-    compare = review.compare_with_export
-
-    def restore_and_compare(*args):
-        env.restore_losses()
-        return compare(*args)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(review, "compare_with_export", restore_and_compare)
-        second = env.export(first)
+    store = InterruptedStore(env.folder / "store", env.restore_losses)
+    second = create_export(at_address(env.url), store, HOUR_MS, previous=first)
     assert env.server.call("HEXISTS", "bull:mails:2", "timestamp") == 1
     if second_loss == "restart":
         env.restart()

@@ -12,7 +12,7 @@ from sturdis.access.local import clock
 from sturdis.data.archive import layout
 from sturdis.data.archive.records import restores
 from sturdis.data.archive.stores.store import Store
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
 
@@ -53,6 +53,8 @@ def iter_replays(store: Store, queue: Queue, since_ms: int) -> Iterator[Replay]:
     for name, _size in store.objects(_PREFIX):
         record = restores.read_record(store, name, _StoredReplays)
         if record is None and name >= f"{_PREFIX}{since_ms:013}":
+            with suppress_codes("archive.damaged"):
+                next(iter(store.read(name)), None)  # raises `archive.key` if that is the cause
             raise ArchiveError(
                 "archive.damaged",
                 f"{name} is damaged",

@@ -15,7 +15,7 @@ from sturdis.data.archive.exports.journal.segments import JOURNAL_PREFIX, Journa
 from sturdis.data.archive.exports.records import parse_time
 from sturdis.data.archive.records.segments import SnapshotUpload, decompress
 from sturdis.data.archive.stores import encryption, key_periods
-from sturdis.data.archive.stores.store import Store, list_after
+from sturdis.data.archive.stores.store import Store, exists, list_after
 from sturdis.errors import ArchiveError
 
 HISTORY_PREFIX = "history/"
@@ -56,6 +56,8 @@ def retire_segments(store: Store, before_ms: int, checkpoint: Callable[[], None]
 def _encode(store: Store, names: Sequence[str], checkpoint: Callable[[], None]) -> Iterator[bytes]:
     for name, content in segments.download(store, names):
         checkpoint()
+        if not (content or exists(store, name)):  # another backup process has merged it
+            raise layout.corruption_error(name, "it was deleted during its merge")
         yield name.encode() + b"\n"
         yield segments.unpack(name, content) or b"\n"
 
