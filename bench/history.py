@@ -1,7 +1,7 @@
 """`make bench ARGS=history`: compare `--history` with decompressing the backup and searching it.
 
 BullMQ runs 200,000 jobs at full speed while a backup in replication mode follows. So each segment
-has thousands of jobs, and a search for 200 of them has to parse almost everything.
+has thousands of jobs, and a search for 200 of them has to parse most of them.
 """
 
 import json

@@ -115,6 +115,10 @@ def test_runbook_restores_queue_and_server_and_undoes_restore(cluster, bucket, t
         assert "db15" not in as_text(call(deployed, ("INFO", "keyspace")))
         assert "Restore test passed" in run_piped(["archive", "test", *status[2:]])
         assert not json.loads(run_piped(["archive", "missing", "--json", *status[2:]]))
+        job = ("data", "{}", "opts", "{}", "timestamp", 1, "returnvalue", 1, "finishedOn", 2)
+        write(deployed, ("HSET", "bull:other:past", *job), ("DEL", "bull:other:past"))
+        retry = ("queues", "retry", "other", "past", "--history", "--bullmq-version", "5")
+        assert "Queued 1 job again" in run_piped([*retry, "--yes", *status[2:]])
         tasks = ("get", "pods", "-l", "app.kubernetes.io/name=redis-archive-task", "-o", "name")
         wait_until(lambda: not deployed.kubectl(*tasks), "no pod is left", every=1)
 

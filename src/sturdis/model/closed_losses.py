@@ -20,6 +20,9 @@ RESTART_KINDS = ("restart", "rollback")
 LossOutcome = Literal["restored", "acknowledged", "mixed"]
 """`mixed` means that not all jobs are known to have ended in the same way."""
 
+JobOutcome = Literal["restored", "interrupted", "unsure", "skipped"]
+"""See `LossAccount`. Here, `restored` does not include the next two."""
+
 _ENDINGS = (
     ("restored", "lost job", "restored"),
     ("skipped", "job", "skipped as added again by the application"),

@@ -50,7 +50,9 @@ def test_follower_reads_each_event_once(server, masters):
 
 
 @pytest.mark.parametrize(
-    ("count", "result", "reads"), [(5_000, "", 1), (15_000, "", 2), (3_000, "x" * 1_500, 2)], ids=range(3)
+    ("count", "result", "reads"),
+    [(5_000, "", 1), (15_000, "", 2), (3_000, "x" * 1_500, 2)],
+    ids=range(3),
 )
 def test_one_read_takes_a_backlog_up_to_a_limit(server, masters, count, result, reads):
     follower = EventFollower()

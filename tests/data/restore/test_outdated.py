@@ -60,6 +60,23 @@ def read_data(env, *ids):
 
 
 @needs_servers
+def test_lists_the_finished_jobs_that_a_snapshot_brings_back(env):
+    env.app("await add('mails'); await add('mails')")
+    saved = env.save()
+    with env.backup():
+        env.app(FINISH_ONE_JOB)
+        env.await_current()
+    env.come_back(saved=saved)
+    env.app(FINISH_ONE_JOB)
+    with env.backup():
+        wait_until(lambda: any(s["repeated"] for s in env.status()["outdated"]), "a comparison")
+        summary = env.status()["outdated"][-1]
+
+    listing = sturdis("archive", "status", env.address, "--loss", summary["id"], "--json")
+    assert [job["id"] for job in json.loads(listing.stdout)["repeated"]] == ["1"]
+
+
+@needs_servers
 def test_undoes_a_correction_and_keeps_later_changes(env):
     env.app(RESCHEDULE.replace("VERSION", "old"))
     env.app("await queue('mails').add('job', 'old', { jobId: 'eve', delay: 36e5 })")

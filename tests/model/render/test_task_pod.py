@@ -168,6 +168,14 @@ def build_pod_command(line):
             "restore --queue a --queue b",
             f"restore --queue=a --queue=b {OWN} -- {STORE}",
         ),
+        (
+            "queues retry mails 7 --history --reason x --since 2026-12-17T14:02+01:00",
+            (
+                "queues retry --reason=x --since=2026-12-17T13:02:00+00:00 --history --target=URL "
+                f"--archive={STORE} -- mails 7"
+            ),
+        ),
+        ("queues find --history", f"queues find --history --target=URL --archive={STORE} --"),
     ],
 )
 def test_pod_gets_typed_arguments_and_deployment_addresses(line, sent):

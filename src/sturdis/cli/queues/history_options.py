@@ -69,13 +69,10 @@ def history_option(
             metavar="STORE",
             help="With --history, the backup location (default: $STURDIS_BACKUP).",
         )
-        decorators: list[Callable[[Command], Command]] = [
-            flag,
-            store_option,
-            *more.values(),
-            options.key_file_option,
-        ]
-        return functools.reduce(lambda inner, option: option(inner), reversed(decorators), dispatch)
+        decorated: Command = options.key_file_option(dispatch)
+        for option in reversed(more.values()):
+            decorated = option(decorated)
+        return flag(store_option(decorated))
 
     return decorate
 

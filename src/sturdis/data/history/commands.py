@@ -32,7 +32,12 @@ def iter_units(body: bytes, has_hit: Callable[[bytes], bool]) -> Iterator[list[W
     db = 0
     commands: list[list[bytes]] = []
     is_hit = False
-    for number, piece in enumerate(body.split(_MULTI)):
+    pieces = body.split(_MULTI)
+    last_hit = len(pieces) - 1
+    # After a restore, `has_hit` may accept keys that it does not know yet.
+    if RESTORE_MARKERS_SUFFIX not in body:
+        last_hit = next((n for n in range(last_hit, 0, -1) if has_hit(pieces[n])), 0)
+    for number, piece in enumerate(pieces):
         text = _MULTI + piece if number else piece
         for start in range(0, len(text), _FEED_BYTES):
             reader.feed(text[start : start + _FEED_BYTES])
@@ -48,6 +53,8 @@ def iter_units(body: bytes, has_hit: Callable[[bytes], bool]) -> Iterator[list[W
             if name == b"EXEC" or unit[0][1] != b"MULTI":
                 yield unit
                 unit = []
+        if number >= last_hit:
+            return
         commands, is_hit = [], False
 
 

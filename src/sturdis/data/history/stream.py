@@ -220,7 +220,7 @@ class StreamSearch:
 
     def _read_snapshot(
         self, span: _Span, is_wanted: Callable[[bytes], bool]
-    ) -> Iterator[tuple[Slot, dict[bytes, bytes]]]:
+    ) -> Iterator[tuple[Slot, Mapping[bytes, bytes]]]:
         """Yield the hashes with a wanted key, and no fields for the queue's other keys."""
         prefix = self._query.prefix
         try:

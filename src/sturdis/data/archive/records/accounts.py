@@ -6,7 +6,6 @@ functions can raise `archive.store`.
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import Literal
 
 from msgspec import Struct
 
@@ -19,12 +18,9 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.errors import suppress_codes
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.closed_losses import MAX_CLOSED_LOSSES, LossAccount
+from sturdis.model.closed_losses import MAX_CLOSED_LOSSES, JobOutcome, LossAccount
 
 _PREFIX = f"{layout.RESTORES_PREFIX}account-"
-
-JobOutcome = Literal["restored", "interrupted", "unsure", "skipped"]
-"""See `LossAccount`. Here, `restored` does not include the next two."""
 
 
 class JobList(Struct, frozen=True):

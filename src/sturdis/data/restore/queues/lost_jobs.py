@@ -84,6 +84,8 @@ class LostJobs:
             self.outcome.record_job(job_id, fate, was_restored=loss.was_restored)
             is_restored = fate in rules.RESTORABLE_DECISIONS
             listed_id = self._get_restored_id(loss) if is_restored else job_id
+            if listed_id in self.outcome.accounted:  # two lost jobs can have had one ID
+                listed_id = f"{listed_id}@{to_text(loss.job.timestamp)}"
             self.outcome.account_for(listed_id, fate, loss.job.state)
             if is_restored:
                 self.restored.append(loss)

@@ -13,11 +13,11 @@ from msgspec import Struct, field
 from sturdis.access.bullmq.rules import RestoreDecision, RestorePolicy
 from sturdis.data.archive.exports.records import DeletionDetails
 from sturdis.data.archive.layout import UndecryptableRange
-from sturdis.data.archive.records.accounts import JobOutcome
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.data.restore.plan import AtOffset, AtTime, ChainGap, RequestedPoint
 from sturdis.model.address import Sentinels
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.closed_losses import JobOutcome
 
 MAX_ITEMS_SHOWN = 8
 """Maximum number of events or IDs printed in a plan. JSON output includes all."""

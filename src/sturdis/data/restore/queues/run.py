@@ -14,7 +14,7 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.records import accounts, receipts
-from sturdis.data.archive.records.accounts import JobList, JobOutcome
+from sturdis.data.archive.records.accounts import JobList
 from sturdis.data.archive.status.interface import Backup, BackupKind
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.queues import pauses
@@ -28,6 +28,7 @@ from sturdis.data.restore.queues.outcomes import (
 )
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.closed_losses import JobOutcome
 
 T = TypeVar("T")
 
