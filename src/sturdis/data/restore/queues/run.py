@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Literal, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -28,7 +28,9 @@ from sturdis.data.restore.queues.outcomes import (
 )
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.closed_losses import JobOutcome
+
+if TYPE_CHECKING:
+    from sturdis.model.closed_losses import JobOutcome
 
 T = TypeVar("T")
 
