@@ -57,6 +57,14 @@ def test_reports_missing_config_permission(tmp_path):
     assert error_code(result) == "target.not_allowed"
 
 
+def test_refused_config_set_is_not_reported_as_a_changed_setting(tmp_path):
+    with start_server(tmp_path / "data", *AOF) as server:
+        server.call("ACL", "SETUSER", "default", "-config|set")
+        result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
+    assert error_code(result) == "target.not_allowed"
+    assert "old append-only files" not in " ".join(result.stderr.split())
+
+
 def test_reports_unwritable_destination(tmp_path):
     (tmp_path / "file").write_text("mine")
     with start_server(tmp_path / "data", *AOF) as server:

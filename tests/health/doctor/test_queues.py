@@ -7,8 +7,9 @@ from sturdis.health.doctor.duplicate_jobs import BacklogContents
 from sturdis.health.doctor.facts import FailureStats, KeyCheck, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import advice, integrity, loops
+from sturdis.health.doctor.rules import advice, integrity, loops, outcomes
 from sturdis.health.doctor.rules.jobs import diagnose_queues
+from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.bullmq.signature import signature_id
@@ -450,6 +451,26 @@ def test_identifies_worker_without_handler_from_completed_jobs(name, words):
             make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
         ).why
     )
+
+
+def test_missing_handler_is_explained_for_a_name_that_the_error_cuts_off():
+    name = "send-welcome-mail-to-new-customer"
+    error = format_error_line(f"Missing process handler for job type {name}")
+    history = RecentQueueHistory(
+        completed=[SampledJob("1", name, finished=9)],
+        failed=[SampledJob("2", name, finished=5, error=error)],
+    )
+    server = make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
+    assert "one process has the handler" in get_only_diagnosis(server).why
+
+
+@pytest.mark.parametrize("is_bull", [True, False])
+def test_timeout_is_only_blamed_on_the_timeout_option_in_bull(is_bull):
+    failed = SampledJob("2", "mail", finished=5, error="Promise timed out after 500 milliseconds")
+    sample = replace(HEALTHY_SAMPLE, has_settings=not is_bull, events=0)
+    (samples,) = queue(sample, history=RecentQueueHistory(failed=[failed]))
+    prefixes = outcomes.get_recent_error_prefixes(samples, outcomes.get_recent_failures(samples))
+    assert bool(prefixes) == is_bull
 
 
 @pytest.mark.parametrize(("job", "is_cause"), [("repeat:tick:1", True), ("7", False)])

@@ -136,7 +136,7 @@ def test_bug_headline_matches_its_evidence(fields, guarded, harm):
     [
         ("6.2.24", "switch to valkey 9.1.5 ", "redis 7.2.16"),
         ("7.0.15", "switch to valkey 9.1.5 ", "redis 7.2.16"),
-        ("7.4.0", "use the Compose file ", "redis 7.4.11"),
+        ("7.4.0", "upgrade to redis 7.4.11. ", "redis 7.4.11"),
         ("8.2.11", "use the Compose file ", "redis 8.2.11"),
     ],
 )

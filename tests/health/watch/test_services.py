@@ -24,6 +24,7 @@ URLS = (
     "slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ/#ops",
     f"https://discord.com/api/webhooks/{'1' * 18}/{'t' * 64}",
     "https://prod-1.westus.logic.azure.com:443/workflows/3ab/triggers/manual/paths/invoke?sig=abc",
+    "https://prod-1.usgov.logic.azure.us:443/workflows/3ab/triggers/manual/paths/invoke?sig=abc",
     "https://chat.googleapis.com/v1/spaces/AAA/messages?key=k&token=t",
     "https://ntfy.sh/topic",
     "NTFYS://ntfy.example/topic?priority=high",

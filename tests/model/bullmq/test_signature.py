@@ -52,6 +52,7 @@ def test_errors_that_differ_only_in_values_have_one_signature(template, values):
         ("{} You exceeded your quota", ["401", "429"]),
         ("Upstream responded with {}", ["502", "503"]),
         ("Webhook 17 failed ({})", ["404", "410"]),
+        ("Upload failed: {}", ["403", "503"]),
         ("Stripe error: {}", ["402", "429"]),
         ('{{"statusCode":{},"id":17}}', ["401", "429"]),
         ("mail 17: {}", ["502 Bad Gateway", "504 Gateway Timeout"]),

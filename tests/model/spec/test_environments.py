@@ -314,3 +314,9 @@ def test_output_round_trips(values):
         alone = specfile.read(show.render_annotated_yaml(file, name), source="shown")
         assert alone.base.spec == deployment.spec
         assert not alone.environments
+
+
+def test_error_names_the_default_size_of_the_environment():
+    with pytest.raises(SpecError) as exc_info:
+        read("environments:\n  prod:\n    memory:\n      limit: 32Gi\n")
+    assert "20Gi is too small" in exc_info.value.why

@@ -206,6 +206,8 @@ def _print_live_tables(
                 max_rows = max(1, min(max_rows, len(overview.rows)) - (len(lines) - max_lines))
             frame = b"\x1b[K\n".join(encode(line, sys.stdout) for line in lines[:max_lines])
             output.text(b"\x1b[H" + frame + b"\x1b[K\x1b[J")
+        if output.is_closed:
+            return
 
 
 MIN_RESERVED_LINES = 5

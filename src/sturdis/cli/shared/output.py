@@ -25,6 +25,8 @@ class Output:
 
     def __init__(self) -> None:
         self.json = False
+        self.is_closed = False
+        """Whether the reader of stdout has gone."""
         self.logs_to_stdout = False
         """Whether routine messages go to stdout, since some platforms show stderr as errors."""
 
@@ -106,6 +108,7 @@ class Output:
         except OSError as error:
             if not system.is_closed_pipe(error):
                 raise handle_write_error(stream, error) from error
+            self.is_closed |= not err
             _redirect_to_devnull(stream)
 
 

@@ -77,12 +77,18 @@ class CopySource:
         """
         with RedisConnection(self._address) as conn:
             self._require_sole_copy(conn)
+            may_be_changed = True
             try:
-                self._set_disable_aof_gc("yes")
+                try:
+                    self._set_disable_aof_gc("yes")
+                except TargetError as error:
+                    may_be_changed = error.code != "target.not_allowed"
+                    raise
                 yield
             finally:
                 with signals.suppress_signals():  # a second Ctrl-C must not interrupt this
-                    self._enable_aof_gc()
+                    if may_be_changed:
+                        self._enable_aof_gc()
 
     def _require_sole_copy(self, conn: RedisConnection) -> None:
         """Name the connection, and refuse if another connection has that name.

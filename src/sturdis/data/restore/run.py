@@ -281,7 +281,7 @@ def temporary_server_at(
         SturdisError: Same as `restore`.
     """
     with signals.interrupt_on_signal(), temporary_folder("restore") as folder:
-        files = CopyDestination(folder / "data")
+        files = CopyDestination(folder / "data", is_temporary=True)
         loading = restoring.load(
             files,
             *NO_CHECKSUM_ARGS,

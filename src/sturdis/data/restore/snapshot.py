@@ -80,7 +80,7 @@ def create_snapshot(
         return SnapshotResult(selection.snapshot.time_ms, 0, 0, selection.snapshot.offset)
     (last,) = deque(segments.read_segments(store, selection.chain, selection.segments[-1:]), 1)
     with signals.interrupt_on_signal(), temporary_folder("snapshot") as folder:
-        files = CopyDestination(folder / "data")
+        files = CopyDestination(folder / "data", is_temporary=True)
         with files.open_work_dir():
             download, binary = session.fetch(files)
             version = _resolve_snapshot_version(binary, download.record.server)

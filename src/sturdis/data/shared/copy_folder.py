@@ -58,7 +58,15 @@ class CopyDestination:
     Work files stay inside it, because it may be a volume's mount point.
     """
 
-    def __init__(self, path: Path, again: str = "", source: SourceFiles | None = None) -> None:
+    def __init__(
+        self,
+        path: Path,
+        again: str = "",
+        source: SourceFiles | None = None,
+        *,
+        is_temporary: bool = False,
+    ) -> None:
+        self._is_temporary = is_temporary
         self._source = source or LocalFiles()
         self._path = path.absolute()
         self._retry_command = again or suggest("copy", "DIR")
@@ -235,10 +243,11 @@ class CopyDestination:
 
     def translate_write_errors(self) -> AbstractContextManager[None]:
         """Return a context manager that converts write failures to `data.not_writable`."""
+        advice = f"free some disk space, or use a different directory:\n  {self._retry_command}"
+        if self._is_temporary:
+            advice = "set TMPDIR to a directory with enough space for the data, and try again"
         return data_folder.translate_os_errors(
-            self._path,
-            what="cannot write the copy to {}",
-            do=f"free some disk space, or use a different directory:\n  {self._retry_command}",
+            self._path, what="cannot write the copy to {}", do=advice
         )
 
 

@@ -56,6 +56,7 @@ _MAX_CODE_LENGTH = 5
 _STATUS_PREFIX_PATTERN = re.compile(
     r"(?:^|\b(?:returned|responded|response|replied|answered|received|got|with)|error|exception)"
     r"[\s:(\[]*$"
+    r"|\bfailed:\s*$"
     r"|(?:\b(?:request|api|fetch|upstream|webhook|server)\b|http).*(?:failed|[:(\[>])\s*$",
     re.IGNORECASE,
 )

@@ -100,7 +100,8 @@ def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
     if not commands.context:  # it would check the local server
         verify += ' --context "$(kubectl config current-context)"'
     policy = spec.gitops.sync_policy
-    start = "start a sync, and " if policy is not None and "automated" not in policy else ""
+    automated = {} if policy is None else policy.get("automated")
+    start = "start a sync, and " if automated is None or automated.get("enabled") is False else ""
     return (
         (
             f"{start}wait until the sync fails on the StatefulSet, then delete the StatefulSet:\n"

@@ -128,7 +128,9 @@ def _get_environment_defaults(text: ParsedYaml, name: str) -> ConfigTree:
         is_enough = specs.storage_size(spec) >= specs.min_storage_size(spec)
     except ValueError:  # an invalid quantity, which `rules` reports with its line
         return default
-    return default if is_enough else {}
+    # If the base's size is too small as well, the error should name the environment's own.
+    base = msgspec.convert(_resolve_values(text, name, {}), Spec)
+    return default if is_enough or specs.storage_size(base) <= specs.storage_size(spec) else {}
 
 
 def _resolve_values(text: ParsedYaml, name: str, default: ConfigTree) -> ConfigTree:

@@ -19,6 +19,7 @@ DELETE_COMMANDS = frozenset((b"DEL", b"UNLINK"))
 _MOVE_COMMANDS = frozenset((b"LMOVE", b"RENAME", b"RENAMENX", b"RPOPLPUSH"))
 _FRAMING_COMMANDS = NON_WRITE_COMMANDS | {b"MULTI", b"EXEC"}
 _JOB_SUFFIX_PATTERN = b"|".join(name.encode() for name in (*PART_TYPES, "lock"))
+_JOB_ONLY_PATTERN = b"|".join(name.encode() for name in (*PART_TYPES, "lock") if name != "failed")
 
 _MEMBER_ARG_SLICES = {
     **dict.fromkeys((b"LPUSH", b"RPUSH", b"SADD", b"SREM", b"ZREM"), slice(2, None)),
@@ -56,7 +57,13 @@ class StreamCommand(Struct, frozen=True):
 
     def affects_queue(self, queue: bytes) -> bool:
         """Return whether this command writes to a queue, given as `name` or `prefix:name`."""
-        return any(b":%b:" % queue in b":" + key for key in extract_keys(self.name, self.words))
+        keys = [b":" + key for key in extract_keys(self.name, self.words)]
+        # A job in another queue can have this queue's name as its ID.
+        job_key = re.compile(rb".*:%b(:(%b))?" % (re.escape(queue), _JOB_ONLY_PATTERN), re.DOTALL)
+        if any(b":%b:" % queue in key for key in keys):
+            # Inside this queue, the name comes before the job's ID too.
+            return not job_key.fullmatch(keys[0]) or b":%b:%b" % (queue, queue) in keys[0]
+        return self.name in (b"FLUSHALL", b"FLUSHDB")
 
     def references_job(self, job: bytes, queue: bytes = b"") -> bool:
         """Return whether a key, member or event refers to a job. Values are not searched."""

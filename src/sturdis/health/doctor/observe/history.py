@@ -29,6 +29,7 @@ from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.keys import is_marker
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue, QueueSnapshot
 from sturdis.model.bullmq.signature import signature_id
+from sturdis.model.bullmq.text import parse_number
 from sturdis.model.providers import is_billed_per_command
 from sturdis.model.replies import (
     Command,
@@ -92,7 +93,7 @@ _Value = TypeVar("_Value", str, frozenset[str])
 class _JobOptions(Struct, rename="camel"):
     """The subset of job options used for diagnosis."""
 
-    delay: float | None = None
+    delay: object = None
     attempts: object = None
     backoff: object = None
     job_id: object = None
@@ -334,7 +335,7 @@ def _parse_job(
         started=_parse_age(fields["processedOn"], now_ms),
         finished=_parse_age(fields["finishedOn"], now_ms),
         due=due,
-        delay=(options.delay or 0) / 1000,
+        delay=parse_number(options.delay) / 1000,
         attempts=as_int(fields["atm"]) or as_int(fields["attemptsMade"]),
         stalls=as_int(fields["stc"]) or as_int(fields["stalledCounter"]),
         error=_intern(format_error_line(error)),

@@ -65,7 +65,7 @@ def _find_unreported_failures(queue: QueueSamples) -> list[FailureGroup]:
     removed = [
         group for group in group_failures(recent) if group.signature not in retained_signatures
     ]
-    reported_prefixes = outcomes.get_recent_error_prefixes(failures)
+    reported_prefixes = outcomes.get_recent_error_prefixes(queue, failures)
     return [
         group for group in (*groups, *removed) if not group.reason.startswith(reported_prefixes)
     ]

@@ -79,6 +79,8 @@ class KnownError(NamedTuple):
     sign: str
     why: str
     do: str
+    is_bull_only: bool = False
+    """Whether the same text comes from the application in a BullMQ queue."""
 
 
 KNOWN_ERRORS: Sequence[KnownError] = (
@@ -112,10 +114,9 @@ KNOWN_ERRORS: Sequence[KnownError] = (
         "The jobs ran longer than their timeout option. Bull marks such jobs as failed, but does "
         "not stop them.",
         "increase the timeout, or find out what the jobs are waiting for",
+        is_bull_only=True,
     ),
 )
-
-_LIBRARY_ERRORS = (STALLED_ERROR, *(known.sign for known in KNOWN_ERRORS))
 
 RECOVERED_MESSAGE = "jobs failed earlier, but newer jobs succeed"
 MIN_RECOVERY_COMPLETIONS = 10
@@ -139,7 +140,7 @@ def diagnose(
         *_diagnose_library_errors(queue, failures, activity, commands),
     ]
     fault_ages = [*_get_recent_stalls(history).values()]
-    fault_ages += (failure.age for failure in failures if _is_library_failure(failure, history))
+    fault_ages += (failure.age for failure in failures if _is_library_failure(failure, queue))
     for finding in library_findings:
         is_over = min(fault_ages, default=0) >= MIN_RECOVERY_SECONDS and _has_recovered(
             history, fault_ages
@@ -149,15 +150,25 @@ def diagnose(
             if is_over and isinstance(finding, Diagnosis)
             else finding
         )
-    app_failures = [failure for failure in failures if not _is_library_failure(failure, history)]
+    app_failures = [failure for failure in failures if not _is_library_failure(failure, queue)]
     if not library_findings or 2 * len(app_failures) > len(failures):
         yield from _diagnose_failure_rate(queue, failures, activity, commands)
     yield from _diagnose_repeated_retries(queue, history, activity, commands)
     yield from dropped_jobs.diagnose(queue, activity, commands)
 
 
-def _is_library_failure(failure: Failure, history: RecentQueueHistory) -> bool:
-    return failure.error.startswith(_LIBRARY_ERRORS) or failure.job in _find_stall_failures(history)
+def _list_known_errors(queue: QueueSamples) -> list[KnownError]:
+    return [known for known in KNOWN_ERRORS if queue.after.is_bull or not known.is_bull_only]
+
+
+def _list_library_prefixes(queue: QueueSamples) -> tuple[str, ...]:
+    return STALLED_ERROR, *(known.sign for known in _list_known_errors(queue))
+
+
+def _is_library_failure(failure: Failure, queue: QueueSamples) -> bool:
+    if failure.error.startswith(_list_library_prefixes(queue)):
+        return True
+    return failure.job in _find_stall_failures(queue.history or RecentQueueHistory())
 
 
 def _has_recovered(history: RecentQueueHistory, fault_ages: Sequence[float]) -> bool:
@@ -207,9 +218,10 @@ def get_stored_failure_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
     return group_failures(get_recent_failures(queue)) if queue.failed_jobs else ()
 
 
-def get_recent_error_prefixes(failures: Sequence[Failure]) -> tuple[str, ...]:
+def get_recent_error_prefixes(queue: QueueSamples, failures: Sequence[Failure]) -> tuple[str, ...]:
     """Return the prefixes of library errors recent enough to be reported separately."""
-    return tuple(prefix for prefix in _LIBRARY_ERRORS if _filter_recent_failures(failures, prefix))
+    prefixes = _list_library_prefixes(queue)
+    return tuple(prefix for prefix in prefixes if _filter_recent_failures(failures, prefix))
 
 
 def _filter_recent_failures(failures: Sequence[Failure], prefix: str) -> list[Failure]:
@@ -466,7 +478,7 @@ def _get_last_stall_runtime(history: RecentQueueHistory) -> float:
 def _diagnose_library_errors(
     queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
-    for known_error in KNOWN_ERRORS:
+    for known_error in _list_known_errors(queue):
         if matches := _filter_recent_failures(failures, known_error.sign):
             detail = (
                 _explain_missing_handler(queue, matches[0])
@@ -493,7 +505,8 @@ def _diagnose_library_errors(
 
 def _explain_missing_handler(queue: QueueSamples, failure: Failure) -> Explanation:
     """Explain why Bull found no handler, based on other jobs with the same name."""
-    name = failure.error.removeprefix(NO_HANDLER_ERROR).strip()
+    # The error is shortened, so a long name is only complete in the job itself.
+    name = failure.name or failure.error.removeprefix(NO_HANDLER_ERROR).strip()
     completed = queue.history.completed if queue.history else ()
     ages = [job.finished for job in completed if job.name == name and job.finished is not None]
     if ages and abs(min(ages) - failure.age) < HOUR:

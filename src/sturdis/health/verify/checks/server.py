@@ -186,9 +186,10 @@ def _suggest_bug_fix(
     # Switching product or deployment changes the data directory, so the AOF may be left behind.
     if servers.can_read(fixed_version, release):
         return make_risky_step(f"{_describe_switch(fixed_version)}, or {workaround}")
-    return make_risky_step(
-        f"{workaround} ({fixed_version} has the fix, but cannot read this server's files)"
-    )
+    advice = f"{workaround} ({fixed_version} has the fix, but cannot read this server's files)"
+    if upgrade:
+        advice = f"upgrade to {upgrade}. To also prevent the data loss, {advice}"
+    return make_risky_step(advice)
 
 
 def _check_other_product_bugs(name: str) -> CheckResult:

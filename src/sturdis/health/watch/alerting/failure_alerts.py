@@ -148,7 +148,7 @@ def add_error_details(
     if error and error != REDACTED_ERROR_TEXT:
         counts = finding.explanation.summary
         finding = finding.revise(summary=f"{counts}. Most frequent error: {make_printable(error)}")
-    if error.startswith(outcomes.get_recent_error_prefixes(failures)):
+    if error.startswith(outcomes.get_recent_error_prefixes(context.queue, failures)):
         for cause in from_doctor:
             if has_trait(cause.id, FindingTrait.LIBRARY_ERROR):
                 return replace(finding.with_causes_of(cause), id=cause.id, what=cause.title)

@@ -80,7 +80,8 @@ MIN_PING_INTERVAL_SECONDS = 15.0
 
 APPRISE_HOST_PATTERN = re.compile(
     r"(?:.+\.)?(?:hooks\.slack(?:-gov)?\.com|discord(?:app)?\.com|ntfy\.sh|chat\.googleapis\.com"
-    r"|webhook\.office\.com|logic\.azure\.com|api\.powerplatform\.com)"
+    r"|webhook\.office\.com|logic\.azure\.(?:com|us)|api\.powerplatform\.com"
+    r"|powerplatform\.microsoft\.us)"
 )
 """Hosts whose plain https:// webhook URLs are passed to Apprise.
 
