@@ -50,6 +50,8 @@ class Restore(Struct, kw_only=True):
     """The open losses that the jobs can be from."""
     is_of_new_loss: bool = False
     """Whether they can also be from a loss since the first census."""
+    is_in_census: bool = False
+    """Whether the first census may have read the jobs after this write, and not before it."""
     knows_ids: bool = False
     """Whether `jobs` have the IDs that they got. Otherwise, each may have been renamed."""
     has_found_deletion: bool = False
@@ -167,7 +169,7 @@ def _enter_job(
         restore.unseen_until_ms,
         max(row.event, restore.event, key=event_sort_key),
         holds_id,
-        _was_expected(row),
+        _was_expected(row) and not restore.is_in_census,
         row.serial,
     )
     return row

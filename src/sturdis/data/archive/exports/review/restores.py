@@ -165,6 +165,7 @@ class RestoreFinder:
         _last_ms, is_complete = self._find_last_batch(queue, records)
         exported = self._period.feeds[queue.name].exported
         exported_ms = exported.before.restored_ms if exported else self._period.base.time_ms
+        overlap_end_ms = exported.progress.restored_ms if exported else 0
         all_losses = [loss.export_ms for loss in self._losses.list_loaded(queue.name)]
         for batch in (batch for batch in records.batches if is_selected(batch.time_ms)):
             # An export that is stored during a restore gives the same jobs another file.
@@ -185,6 +186,7 @@ class RestoreFinder:
                 counter=batch.counter,
                 losses=files.get(batch.file, all_losses),
                 is_of_new_loss=is_other_file or batch.file == self._period.ledger.file,
+                is_in_census=is_other_file and batch.time_ms <= overlap_end_ms,
                 knows_ids=True,
                 shows_empty_runs=batch.file == self._period.ledger.file,
             )
