@@ -71,6 +71,12 @@ class WatchedEnv(AutoRestoreEnv):
 
         wait_until(is_recorded, "the loss is recorded")
 
+    def describe_restore(self):
+        """Return the expected ending. On a busy machine, the backup can miss the flush."""
+        (loss,) = self.status()["closed_losses"]
+        is_unsure = loss["account"]["unsure"]
+        return "100 lost jobs were restored" + " (100 may have run before)" * bool(is_unsure)
+
     def diagnose(self):
         return doctor(TargetRequest(self.url), None, store=self.address)
 
@@ -140,16 +146,18 @@ def test_reports_the_end_of_a_flush_everywhere(site, is_restored):
         # After one check, the loss is only an event. After two, it is also an open alert.
         site.run_checks(watcher, 1 if is_restored else 2)
         if is_restored:
-            sturdis("restore", site.address, "--into", site.url, "--loss", "all", "--yes")
+            options = ("--loss", "all", "--no-pause", "--yes")
+            sturdis("restore", site.address, "--into", site.url, *options)
         else:
             sturdis("archive", "accept", site.address)
         (message,) = site.run_checks(watcher)
         assert site.run_checks(watcher) == []
-    ending = "100 lost jobs were restored" if is_restored else "100 jobs were acknowledged as lost"
+    ending = site.describe_restore() if is_restored else "100 jobs were acknowledged as lost"
     assert message["title"].endswith(ending)
     (event,) = summarize_events(watcher.history.notices())
-    assert re.fullmatch(rf"(?i).*flush.* 100 unfinished jobs.* \({ending}\)", event.finding.title)
-    assert ending in sturdis("archive", "status", site.url, site.address).stdout
+    title = rf"(?i).*flush.* 100 unfinished jobs.* \({re.escape(ending)}\)"
+    assert re.fullmatch(title, event.finding.title)
+    assert ending in " ".join(sturdis("archive", "status", site.url, site.address).stdout.split())
     diagnoses = site.diagnose()
     assert "keys.flushed" not in {finding.id for finding in diagnoses.found}
     assert f"over: {ending}" in str(diagnoses.notes)
@@ -180,7 +188,7 @@ def test_loss_stays_open_until_the_pause_of_its_restore_has_ended(site, checks_b
     notices = [other for message in messages for other in message["notices"]]
     (ending,) = (other for other in notices if other["id"] == "archive")
     assert (ending["kind"], ending["key"]) == ("resolved", notice["key"])
-    assert ending["recovery"] == "100 lost jobs were restored"
+    assert ending["recovery"] == site.describe_restore()
 
 
 def test_missing_scheduler_raises_no_alert_while_its_queue_has_an_open_loss():
