@@ -140,8 +140,8 @@ def inspect_job(conn: RedisConnection, queue: Queue, job: bytes) -> JobDetail:
         "usage",
         f"job {make_printable(as_text(job))} not found in {queue}",
         why=_explain_absence(conn, queue, job),
-        do="to see its data and attempts, search the backup:\n"
-        f"  {suggest('queues show', queue.base, to_text(job), '--history')}",
+        do=f"run `{suggest('queues find', queue.base)}` to list its jobs.\n"
+        "If you have a backup, add --history to see this job's data and attempts",
     )
 
 

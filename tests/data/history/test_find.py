@@ -263,4 +263,4 @@ def test_show_explains_a_removed_job_from_the_events(env):
 
     result = sturdis("queues", "show", env.url, "mails", "1")
     assert re.findall(r"UTC +(.*)", result.stderr) == ["added", "started", 'completed: "sent"']
-    assert "bull:mails 1 --history" in result.stderr
+    assert "add --history" in result.stderr

@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -198,19 +197,3 @@ def test_rename_is_noticed_in_a_checkout_with_windows_line_endings(render):
         path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))
 
     assert render({"name": "jobs"}).returncode == 2
-
-
-@pytest.mark.slow
-def test_first_render_refuses_a_default_branch_that_origin_lacks(home):
-    script = (
-        "git init -qb trunk . && git remote add origin ssh://git.local/app.git && "
-        "git -c user.name=t -c user.email=t@example.org commit -qm start --allow-empty && "
-        "git update-ref refs/remotes/origin/trunk HEAD"
-    )
-    subprocess.run(["/bin/sh", "-c", script], cwd=home, check=True)
-    (home / "sturdis.yaml").write_text("profile: plain")
-    refusal = sturdis("render", "-o", "out")
-    assert ("origin only has trunk" in refusal.stderr, Path("out").exists()) == (True, False)
-
-    (home / "sturdis.yaml").write_text("{profile: plain, gitops: {revision: trunk}}")
-    assert sturdis("render", "-o", "out").returncode == 0

@@ -31,7 +31,6 @@ from sturdis.model.spec import Spec
 from sturdis.model.spec.environments import ResolvedSpec
 from sturdis.model.spec.file import SpecFile
 from sturdis.model.spec.load import ALTERNATE_SPEC_FILE, SPEC_FILE, STDIN_PATH, load_spec_file
-from sturdis.text.units import format_list
 
 
 def operator_resources(
@@ -81,9 +80,8 @@ def render(
     file = load_spec_file(spec_file)
     if environment is not None:
         file = _select_environment(file, environment)
+    source = None if helm else _find_git_source(file, folder)
     sums_path = chart.checksum_file_path(file) if helm else tree.checksum_file_path(file)
-    is_first = not os.path.lexists(folder / sums_path)
-    source = None if helm else _find_git_source(file, folder, is_first=is_first)
     configured = file
     file, secret_advice = _choose_secrets(file, folder, sums_path)
     rendered = chart.render_chart(file, configured) if helm else tree.render_tree(file, source)
@@ -371,7 +369,7 @@ def _select_environment(file: SpecFile, environment: str) -> SpecFile:
     return replace(file, base=replace(file.base, spec=replace(spec, gitops=gitops)))
 
 
-def _find_git_source(file: SpecFile, folder: Path, *, is_first: bool = False) -> GitSource | None:
+def _find_git_source(file: SpecFile, folder: Path) -> GitSource | None:
     """Return the repository and path for the Argo CD Application, or None if disabled."""
     gitops = tree.get_application_spec(file).gitops
     if not gitops.application:
@@ -389,15 +387,5 @@ def _find_git_source(file: SpecFile, folder: Path, *, is_first: bool = False) ->
             do="set gitops: {repoURL: ADDRESS} in sturdis.yaml, or add a remote with `git "
             "remote add origin ADDRESS`. If you do not use Argo CD, set gitops: "
             "{application: false}",
-        )
-    # A later render may run in a checkout of one branch, as in CI.
-    is_guess = is_first and not gitops.repo_url and gitops.revision == type(gitops)().revision
-    branches = work_tree.list_origin_branches() if work_tree and is_guess else []
-    if branches and gitops.revision not in branches:
-        raise SpecError(
-            "spec.no_repository",
-            f"Argo CD would follow the branch {gitops.revision}, which origin does not have",
-            why=f"origin only has {format_list(branches, 5)}",
-            do="set gitops: {revision: BRANCH} in sturdis.yaml",
         )
     return GitSource(address, work_tree.folder if work_tree else "")

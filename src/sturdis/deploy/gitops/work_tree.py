@@ -37,12 +37,6 @@ class WorkTree(Struct, frozen=True):
         address = _run_git(self.working_dir, "remote", "get-url", "origin")
         return _strip_credentials(address) if address else None
 
-    def list_origin_branches(self) -> list[str]:
-        """Return the branches of `origin` as of the last fetch. Raises like `get_origin_url`."""
-        arguments = ("for-each-ref", "--format=%(refname:lstrip=3)", "refs/remotes/origin")
-        names = (_run_git(self.working_dir, *arguments) or "").split()
-        return [name for name in names if name != "HEAD"]
-
     def list_yaml_files(self) -> list[Path]:
         """Return the tracked YAML files below `working_dir`.
 
