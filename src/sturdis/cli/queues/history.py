@@ -163,8 +163,8 @@ def retry(
     query, coverage = _build_retry_query(queue, what, ids, until), Coverage()
     server_options = _select_own_server(output, store, target, server_options)
     backup = open_backup(store)
-    found = [*_search(output, backup, query, coverage)]
-    jobs = [job for job in found if query.matches(job)]  # some have changed since they matched
+    matches = [*_search(output, backup, query, coverage)]
+    jobs = [job for job in matches if query.matches(job)]  # some have changed since they matched
     unmatched = {*query.search.ids}.difference(*map(list_names, jobs))
     with server_options.open_connection(output, target, "queues retry", queue) as (conn, server, _):
         options = ReplayOptions(again, new_ids)

@@ -119,7 +119,7 @@ store_argument = click.argument(
 
 @contextmanager
 def using_backup_keys(key_files: Sequence[str], recipients: Sequence[str]) -> Iterator[None]:
-    """Use these keys in the block, or those of the local server whose backup is the default."""
+    """Use these keys in the block, or the local server's keys if its backup is the default."""
     from sturdis.data.archive.stores import keys
 
     ctx = click.get_current_context()

@@ -129,8 +129,8 @@ def _find_lost_copies(
         return set()
     search = find.JobSearch((), ids=references)
     copy_query = HistoryQuery(queue=query.queue, search=search, since_ms=query.since_ms)
-    found = [*find_past_jobs(backup, copy_query, Coverage())]
-    return {copy.reference for copy in found if copy.steps[-1].loss and not copy.is_finished}
+    past_copies = [*find_past_jobs(backup, copy_query, Coverage())]
+    return {copy.reference for copy in past_copies if copy.steps[-1].loss and not copy.is_finished}
 
 
 def _read_facts(

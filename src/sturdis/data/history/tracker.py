@@ -50,7 +50,7 @@ class JobTracker:
         self._matches: list[PastJob] = []
 
     def follow(self, keys: set[bytes] | None) -> None:
-        """Follow these keys from now on, and those of the jobs that can still change."""
+        """Follow these keys from now on, and the keys of jobs that can still change."""
         if keys is not None:
             for slot, job in [*self._present.items()]:
                 if not self._can_change(job):

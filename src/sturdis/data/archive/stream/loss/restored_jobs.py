@@ -76,7 +76,7 @@ def locate_jobs(
 
 
 def find_dangling_ids(conn: RedisConnection, queue: Queue, ids: set[bytes]) -> frozenset[bytes]:
-    """Return those of the IDs that a state lists, although they have no job."""
+    """Return the given IDs that a state lists, although they have no job."""
     for _pass in range(_SCAN_PASSES):  # a job can end, and be removed, between the two reads
         pages = reader.scan_state_ids(conn, queue, ()) if ids else ()
         listed = [job for page in pages for job in page if job in ids]
