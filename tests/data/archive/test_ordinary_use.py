@@ -11,6 +11,7 @@ from sturdis.data.archive.status.kinds import open_backup
 from tests.support.backup_sites import JournalEnv, StreamEnv, build_add_script
 from tests.support.journals import JournalBackup, node_application
 from tests.support.running import run_printed_command, sturdis
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node"), pytest.mark.slow]
 
@@ -224,3 +225,13 @@ def test_overlapping_backup_processes_report_no_false_loss(backup_env):
                 list_alerts(backup_env)  # which takes a while
         app("await stopProducing();")
         assert list_alerts(backup_env) == []
+
+
+@pytest.mark.tier("older-bullmq")
+def test_offers_cleaned_bull_jobs_before_the_next_export(backup_env):
+    backup_env.app(build_add_script("mails", 20, "{}"), "bull")
+    backup = JournalBackup(backup_env.server.port, backup_env.address)
+    with backup.running(is_restoring=lambda: True):  # postpones the export
+        backup_env.app("await queue('mails').clean(0, 'wait');", "bull")
+        wait_until(lambda: sum(len(b.removed + b.deleted) for b in backup.blocks()) == 20, "a read")
+        assert [loss["jobs"] for loss in list_offered_losses(backup_env)] == [20]

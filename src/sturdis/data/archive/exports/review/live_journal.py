@@ -74,7 +74,8 @@ class LiveJournal:
         def has_caught_up() -> bool:
             is_later = len(period.segments) > segment_count and time.monotonic() > late_at
             is_current = is_later and period.lag_ms < 1000 * BULL_LAG_SECONDS
-            return is_current or not any(map(ledger.has_missing_jobs, queues))
+            # A deletion is only recorded once its events have been read.
+            return is_current or not any(ledger.has_missing_jobs(q, "NOT deleted") for q in queues)
 
         for queue in () if self._wait(has_caught_up, GRACE_SECONDS) else queues:
             period.add_gap(queue, "unsubscribed", clock.now_ms())
