@@ -8,9 +8,11 @@ from contextlib import suppress
 import pytest
 
 from sturdis.data.archive.exports.journal import history
+from sturdis.data.archive.exports.journal import segments as journal
 from sturdis.data.archive.records import segments
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.errors import UNDETERMINED, USAGE, ArchiveError
+from sturdis.model.bullmq.changes import JobChange
 from tests.data.history.sites import MARKS, application, list_events, query, run_history
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
@@ -264,3 +266,21 @@ def test_show_explains_a_removed_job_from_the_events(env):
     result = sturdis("queues", "show", env.url, "mails", "1")
     assert re.findall(r"UTC +(.*)", result.stderr) == ["added", "started", 'completed: "sent"']
     assert "add --history" in result.stderr
+
+
+@pytest.mark.parametrize("mode", ["exports"])
+@pytest.mark.parametrize("source", ["changes", "edits"])
+def test_export_mode_lists_a_job_once_if_it_is_read_before_its_last_events(env, source):
+    env.plant("mails", 1)
+    now_ms = env.export().time_ms + 1
+    timestamp = env.server.call("HGET", "bull:mails:1", "timestamp").decode()
+    fields = {"timestamp": timestamp, "opts": "{}", "finishedOn": f"{now_ms}", "returnvalue": "1"}
+    reading = JobChange("1", f"{now_ms}-0" if source == "changes" else "", "waiting", fields=fields)
+    events = (JobChange("1", f"{now_ms}-1", state) for state in ("active", "completed"))
+    contents = ({source: [reading]}, *({"changes": [event]} for event in events))
+    blocks = [journal.JournalBlock("bull", "mails", 0, now_ms, **parts) for parts in contents]
+    lines = [*map(journal.encode, blocks)]
+    journal.write(env.store, journal.build_name(now_ms, "a"), journal.SegmentHeader(), lines)
+
+    (job,) = query(env, "show", "mails", "1")["jobs"]
+    assert list_events(job).count("completed") == 1

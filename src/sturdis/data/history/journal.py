@@ -59,6 +59,8 @@ class JournalSearch:
         self._has_gap = False
         """Whether events were missed since the last export that was read."""
         self._followed: set[Queue] = set()
+        self._awaited_ends: set[Slot] = set()
+        """The jobs that were read as completed before the event of their completion."""
         self._absent_ms: dict[Queue, int] = {}
         """For each new queue, the time of the last export without it."""
         self._last_ms = self._last_export_ms = 0
@@ -203,6 +205,7 @@ class JournalSearch:
     def _record_gap(self, gap: Gap) -> None:
         self._coverage.gaps.add(gap)
         self._needs_export = self._has_gap = True
+        self._awaited_ends.clear()
 
     def _apply_segment(self, segment: JournalSegment) -> None:
         header, writer = segment.header, segment.name.rpartition("-")[2]
@@ -250,9 +253,18 @@ class JournalSearch:
             change.event or f"{block.time_ms}-0", change.state, to_bytes(change.id), outcome
         )
         if is_sighting(fields):
+            is_news = bool(change.event or ((job := tracker.get(slot)) and not job.is_finished))
             job = tracker.sight(slot, fields, event.time_ms)
             if job and job.is_finished:
                 event = Event(event.id, "", event.job, {})
+            if not (job and job.state == "completed"):
+                self._awaited_ends.discard(slot)
+            elif is_news:
+                self._awaited_ends.add(slot)
+        elif slot in self._awaited_ends:
+            if change.state in ("completed", "removed"):
+                self._awaited_ends.remove(slot)
+            return
         elif change.event and not self._locate_job(block, slot, change):
             return
         tracker.apply_event(block.db, base, event)
