@@ -13,12 +13,19 @@ from sturdis.access.bullmq.rules import (
     compare_versions,
     prepare_for_restore,
 )
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
-from sturdis.data.restore.outdated.comparing import MAX_DIFFERENCES
+from sturdis.data.archive.exports.journal import history
+from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.data.archive.status.kinds import open_backup
+from sturdis.data.ledger.rollbacks import UPTIME_ERROR_MS
+from sturdis.data.restore.outdated.comparing import MAX_DIFFERENCES, compare
+from sturdis.data.restore.outdated.sources import ComparisonRequest
 from sturdis.data.restore.outdated.verdicts import LaterEvents, QueueJudge
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue
 from tests.data.restore.auto_site import AutoRestoreEnv
+from tests.support.backup_sites import JournalEnv, build_add_script
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
@@ -362,3 +369,34 @@ def test_active_job_that_was_restored_and_retried_is_not_missing():
     completion = Event("41000-0", "completed", b"ann", {})
     assert make_judge(completion).check_missing_job(ACTIVE_JOB)
     assert make_judge(retry, completion).check_missing_job(ACTIVE_JOB) is None
+
+
+@needs_servers
+@pytest.mark.tier("older-bullmq")
+def test_tells_a_removed_bull_job_from_a_new_one_between_close_exports(tmp_path):
+    with ExitStack() as stack:
+        env = JournalEnv(tmp_path, stack)
+        env.app(build_add_script("mails", 2), "bull-4")
+        saved = env.save()
+        with env.backed_up():
+            export = env.journaled.newest()
+            env.app("await (await queue('mails').getJob(2)).remove()", "bull-4")
+            wait_until(lambda: any(b.removed for b in env.journaled.blocks()), "the removal")
+            env.server.kill()
+            added_ms = clock.now_ms()
+            env.restart(saved)
+            env.app(f"await add('mails', {{ timestamp: {added_ms} }})", "bull-4")
+            wait_until(lambda: env.journaled.newest().run_ids != export.run_ids, "an export")
+            noticed_ms = env.journaled.newest().time_ms
+        history.retire_segments(env.store, noticed_ms, lambda: None)  # as the next export does
+        # The uptime is in whole seconds, so it can date the restart before that export.
+        report = RestartReport(
+            point=str(export.time_ms),
+            restart_ms=export.time_ms - UPTIME_ERROR_MS,
+            noticed_ms=noticed_ms,
+        )
+        request = ComparisonRequest(env.address, None, lambda: None)
+        with at_address(env.url).link() as conn:
+            report = compare(open_backup(env.address), report, conn, request)
+
+    assert [(item.kind, item.id) for item in report.differences] == [("removed", "2")]

@@ -10,11 +10,7 @@ from collections import Counter, defaultdict
 from itertools import pairwise
 from typing import NamedTuple
 
-from sturdis.data.restore.outdated.sources import (
-    BULL_PAUSE_LIMIT,
-    EXPORT_MODE_LIMIT,
-    UNTRACKED_LIMIT,
-)
+from sturdis.data.restore.outdated.sources import BULL_PAUSE_LIMIT, EXPORT_MODE_LIMIT
 from tests.support.rollback import trial
 from tests.support.rollback.state import Item, strip_rename
 
@@ -288,11 +284,9 @@ class Verdict:
             return ""
         silent = set()
         is_removed = False
-        # Key tracking shows the changes before the restart, unless a busy machine interrupts it.
-        is_tracked = not any(UNTRACKED_LIMIT in entry["unknown"] for entry in entries)
         for call in self._observations.calls[item.prefix]:
             method = call["method"]
-            if call["step"] < (trial.STEPS if is_tracked else trial.STEPS_BEFORE_BACKUP):
+            if call["step"] < trial.STEPS:  # key tracking shows the changes before the restart
                 continue
             if method == "removeRepeatableByKey":
                 group = f"scheduler {item.prefix}:{call['queue']}:{call['args'][0]}"

@@ -238,8 +238,10 @@ def compare(
         else:
             end = sources.read_from_exports(backup.store, report, request, before.add)
         # The last writes can be stored, and so dated, after the new server has started.
-        if report.restart_ms + rollbacks.UPTIME_ERROR_MS > end.since_ms:
-            end = replace(end, time_ms=min(end.time_ms, max(report.restart_ms, before.newest_ms)))
+        latest_start_ms = report.restart_ms + 2 * rollbacks.UPTIME_ERROR_MS
+        if latest_start_ms > end.since_ms:
+            observed_ms = max(report.restart_ms, before.newest_ms, end.newest_ms)
+            end = replace(end, time_ms=min(end.time_ms, observed_ms))
         offset = _find_loaded_offset(live.read_master_info(masters)[0], end)
         is_behind = offset is not None and offset < end.offsets.stop
         if offset is not None and offset in end.offsets:

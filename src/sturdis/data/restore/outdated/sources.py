@@ -15,7 +15,7 @@ from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import live, retention, storage
-from sturdis.data.archive.exports.journal import segments as journal
+from sturdis.data.archive.exports.journal import history
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.exports.review.period import Period
 from sturdis.data.archive.exports.settled import get_settled_jobs
@@ -85,6 +85,8 @@ class BackupEnd(Struct, frozen=True, kw_only=True):
     """In export mode, the queues without a gap in their change log."""
     is_untracked: bool = False
     """Whether changes without an event can be missing."""
+    newest_ms: int = 0
+    """In export mode, the latest timestamp of any job, even of one that was removed."""
 
 
 def find_last_restart(backup: Backup, since_ms: int, started_ms: int) -> RestartReport | None:
@@ -189,6 +191,8 @@ def read_from_exports(
         period.load(storage.read_lines(store, base, request.checkpoint))
         end_ms, is_untracked = _replay_until_restart(store, period, report, request.checkpoint)
         unread_jobs = {*_iter_lost_ids(store, base, ledger)}
+        newest_query = "SELECT coalesce(max(CAST(timestamp AS INTEGER)), 0) FROM jobs"
+        (newest_ms,) = database.execute(newest_query).fetchone()
         for name, queue in ledger.queues.items():
             add(_iter_jobs(ledger, queue))
             add(lines.iter_metadata(ledger, queue))
@@ -209,6 +213,7 @@ def read_from_exports(
         unread_jobs=frozenset(unread_jobs),
         followed_queues=frozenset(followed_queues),
         is_untracked=is_untracked,
+        newest_ms=newest_ms,
     )
 
 
@@ -252,15 +257,16 @@ def _replay_until_restart(
 ) -> tuple[int, bool]:
     """Return the time of the last change, and whether keys were untracked before the restart.
 
-    A queue's log ends at its first gap after the restart.
+    A queue's log ends at its first gap or interruption after the restart.
     """
     end_ms, is_tracked = period.base.time_ms, period.is_tracking_confirmed
     interrupted: set[Queue] = set()
-    for segment in journal.read(store, journal.list_since(store, period.base.time_ms)):
+    # Two exports can follow a restart at once, and the second merges these segments.
+    for segment in history.read_since(store, period.base.time_ms):
         checkpoint()
         blocks = []
         for block in segment.blocks:
-            if block.gap and block.time_ms >= report.restart_ms:
+            if (block.gap or block.is_interrupted) and block.time_ms >= report.restart_ms:
                 interrupted.add(block.name)
             if block.name not in interrupted and block.time_ms < report.noticed_ms:
                 # A queue whose events continue has no gap, but its settings can have gone back.

@@ -6,7 +6,7 @@ from sturdis.access.bullmq.restore.conflicts import Conflict, has_generated_id
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.exports import retention
-from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.journal import history
 from sturdis.data.archive.exports.records import DeletionDetails, ExportQueueState, QueueCounters
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq import changes, identity
@@ -64,7 +64,7 @@ class LaterEvents:
         is_custom: dict[str, bool] = {}
         # Without an add, a worker has only run the ID that the lost job has left in its list.
         added: set[str] = set()
-        journal = segments.read(store, segments.list_since(store, min(self._bull_jobs.values())))
+        journal = history.read_since(store, min(self._bull_jobs.values()))
         blocks = (block for segment in journal for block in segment.blocks)
         for block in (block for block in blocks if block.name == self._state.name):
             if block.gap and block.is_blind:
