@@ -77,7 +77,7 @@ FORMATS = {
         "data.archive.records.accounts", "data.archive.records.accounts:_StoredAccount", FIRST
     ),
     "backup-replays": Format(
-        "data.archive.records.replays", "data.archive.records.replays:_StoredReplays", FIRST
+        "data.archive.records.replays", "data.archive.records.replays:ReplayRecord", FIRST
     ),
     "backup-receipt": Format(
         "data.archive.records.receipts", "data.archive.records.receipts:RestoreReceipt", FIRST

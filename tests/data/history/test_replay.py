@@ -2,14 +2,17 @@
 
 import json
 import os
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
+from sturdis.data.history.replay import BATCH_SIZE
 from sturdis.errors import CHECK_FAILED, USAGE
 from tests.data.history.sites import MARKS, application, list_events, query, replay, run_history
 from tests.support.backup_sites import StreamEnv
+from tests.support.preloaded import Process
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
@@ -221,3 +224,36 @@ def test_refuses_the_default_backup_for_another_server(env, tmp_path):
             == 0
         )
         assert (other.unfinished("mails"), env.unfinished("mails")) == (1, 1)
+
+
+@pytest.mark.parametrize("options", [GONE, {}], ids=["copies", "in place"])
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT], ids=["killed", "Ctrl-C"])
+def test_interrupted_run_repeats_no_job_even_after_a_flush(env, options, number):
+    count = BATCH_SIZE + 20
+    with application(env) as app:
+        with env.backed_up():
+            add = f"await put({{ order: n, result: [{{}}] }}, {json.dumps(options)})"
+            app.run(f"for (let n = 0; n < {count}; n++) {add}")
+            app.work()
+        replay(env, "1")  # loads the script
+        env.server.call("CLIENT", "PAUSE", 60_000, "WRITE")
+        words = ("queues", "retry", env.url, "mails", "--history", "--archive", env.address)
+        with (env.folder / "retry.log").open("w") as log:
+            process = Process((*words, *BY_RESULT, "--yes"), stdout=log)
+        wait_until(lambda: b"flags=b" in env.server.call("CLIENT", "LIST"), "a batch is sent")
+        process.send_signal(signal.SIGSTOP)
+        env.server.call("CLIENT", "UNPAUSE")
+        wait_until(lambda: env.unfinished("mails") > 1, "the batch has run")
+        process.send_signal(number)
+        process.send_signal(signal.SIGCONT)
+        assert process.wait()
+        app.work()
+        env.server.call("FLUSHALL")
+        app.add("new", GONE)
+        report = replay(env, *BY_RESULT)
+        app.work()
+
+        assert {entry["runs"] for order, entry in app.record.items() if order != "new"} == {2}
+    code = "interrupted" if number == signal.SIGKILL else "replayed"
+    assert report["changed_jobs"] == count - BATCH_SIZE - 1
+    assert list_skip_codes(report) == [*[code] * BATCH_SIZE, "replayed"]

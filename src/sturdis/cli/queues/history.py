@@ -3,7 +3,7 @@
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import click
@@ -126,7 +126,8 @@ def show(
             do="check the ID, or search by the job's data with `queues find --history`",
         )
     for name in {past.queue for past in jobs}:
-        for replay in replays.iter_replays(backup.store, name, clock.now_ms()):
+        records = replays.iter_records(backup.store, name, clock.now_ms())
+        for replay in chain.from_iterable(record.replays for record in records):
             for past in jobs:
                 if (
                     (past.queue, to_text(past.reference))
@@ -193,7 +194,7 @@ def retry(
                 replay.execute(conn, backup.store, plan, record)
             text = screens.format_result(plan, len(done), planned_skips)
         elif plan.unstored:
-            replays.save(backup.store, replays.build_name(), plan.queue, plan.unstored)
+            replay.execute(conn, backup.store, plan, done.append)
     values = {
         "target": server,
         **queue_name_fields(plan.queue),

@@ -78,6 +78,7 @@ _GAP_TEXTS: Mapping[GapCause, str] = {
 
 _SKIP_TEXTS: "Mapping[SkipReason, str]" = {
     "replayed": "already queued again (see --again)",
+    "interrupted": "an interrupted run may have queued it (see --again)",
     "copy": "a copy from an earlier run",
     "copy lost": "queued again, but that copy was lost (see `restore`)",
     "unfinished": "not completed or failed",

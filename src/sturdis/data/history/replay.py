@@ -1,19 +1,21 @@
 """Runs past jobs again, at most once each.
 
-The script that adds a copy also marks the job in Redis, which covers a crash and a concurrent run.
-The marks are then stored in the backup, which covers a flush.
+Each batch is recorded in the backup before it is sent, which covers a crash and a flush. Each job is
+also marked in Redis, which covers a concurrent run.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis.access.bullmq import discovery, queues, reader, scripts, version_detection
 from sturdis.access.local import clock, signals
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.data.archive.records import replays
-from sturdis.data.archive.records.replays import Replay
+from sturdis.data.archive.records.replays import Replay, ReplayRecord
 from sturdis.data.archive.status.interface import Backup
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.history.jobs import Coverage, PastJob
@@ -27,7 +29,7 @@ from sturdis.data.history.replay_rules import (
     select_replays,
 )
 from sturdis.data.history.search import find_past_jobs
-from sturdis.errors import UsageError
+from sturdis.errors import TargetError, UsageError
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_array, as_byte_strings
@@ -40,6 +42,11 @@ MARKS_TTL_SECONDS = 30 * 86_400
 
 BATCH_SIZE = 100
 MAX_BATCH_BYTES = 1 << 20
+MAX_RECORD_JOBS = 5_000
+"""A record is stored again for each batch, so a long run has several."""
+
+_Batch = tuple[Sequence[PastJob], Callable[[], Iterator[Replay]]]
+"""Some jobs, and the function that queues them."""
 
 _CONFLICTS: dict[bytes, SkipReason] = {
     b"replayed": "replayed",
@@ -86,7 +93,8 @@ def plan_replay(
     assert query.queue  # noqa: S101  the command requires one
     queue = query.queue
     located = Queue(queue.prefix, queue.name, conn.db or None)
-    stored = [*replays.iter_replays(backup.store, located, query.since_ms)]
+    records = [*replays.iter_records(backup.store, located, query.since_ms)]
+    stored = chain.from_iterable(record.replays for record in records)
     pairs = [(to_bytes(replay.job), to_bytes(replay.copy)) for replay in stored]
     (reply,) = execute_pipeline(conn, [("HGETALL", queue.key(MARKS_SUFFIX))])
     words = as_byte_strings(reply)
@@ -96,9 +104,9 @@ def plan_replay(
         for job, copy in marks.items() - {*pairs}
     ]
     pairs += marks.items()
-    facts = _read_facts(
-        conn, queue, jobs, pairs, _find_lost_copies(backup, query, jobs, dict(pairs))
-    )
+    pending = {to_bytes(job) for record in records for job in record.pending}
+    lost_copies = _find_lost_copies(backup, query, jobs, dict(pairs))
+    facts = replace(_read_facts(conn, queue, jobs, pairs), lost_copies=lost_copies, pending=pending)
     selection = select_replays(jobs, query.search.ids, facts, options)
     if not (selection.copies or selection.existing):
         return ReplayPlan(located, selection, marks, unstored)
@@ -134,11 +142,7 @@ def _find_lost_copies(
 
 
 def _read_facts(
-    conn: RedisConnection,
-    queue: Queue,
-    jobs: Sequence[PastJob],
-    pairs: list[tuple[bytes, bytes]],
-    lost_copies: set[bytes],
+    conn: RedisConnection, queue: Queue, jobs: Sequence[PastJob], pairs: list[tuple[bytes, bytes]]
 ) -> ServerFacts:
     ids = [*{name for job in jobs for name in (job.id, job.original_id)}]
     current = chain.from_iterable(reader.read_fields(conn, queue, ids, (b"timestamp",)))
@@ -148,7 +152,6 @@ def _read_facts(
         db=conn.db or 0,
         copies=dict(pairs),
         all_copies={copy for job, copy in pairs if copy != job},
-        lost_copies=lost_copies,
         timestamps={job.id: job.fields[b"timestamp"] for job in current},
         held_ids={name for name, count in zip(names, counts, strict=True) if count},
     )
@@ -185,53 +188,65 @@ def execute(
         ArchiveError: `archive.store`. Nothing is changed if the backup is read-only.
         TargetError: `target.not_allowed`.
     """
-    name, done = replays.build_name(), [*plan.unstored]
-    replays.save(store, name, plan.queue, done)
+    name, done, pending = replays.build_name(), [*plan.unstored], list[str]()
+
+    def save() -> None:
+        replays.save(store, name, ReplayRecord(queue=plan.queue, replays=done, pending=pending))
+
     try:
-        for replay in chain(_add_copies(conn, plan), _retry_in_place(conn, plan)):
-            done.append(replay)
-            on_replay(replay)
+        for jobs, send in _iter_batches(conn, plan):
+            with signals.defer_signals():
+                if len(done) >= MAX_RECORD_JOBS:
+                    save()
+                    name, done = replays.build_name(), []
+                pending = [to_text(job.reference) for job in jobs]
+                save()
+                try:
+                    for replay in send():
+                        done.append(replay)
+                        on_replay(replay)
+                except TargetError as error:
+                    # After a lost connection, it is unknown how far the batch got.
+                    pending = [] if error.code == "target.not_allowed" else pending
+                    raise
+                pending = []
     finally:
         with signals.suppress_signals():
-            replays.save(store, name, plan.queue, done)
+            save()
 
 
-def _add_copies(conn: RedisConnection, plan: ReplayPlan) -> Iterator[Replay]:
-    for batch in _iter_batches(plan.selection.copies):
-        now_ms = clock.now_ms()
-        arguments = chain.from_iterable(_list_arguments(copy, plan, now_ms) for copy in batch)
-        reply = scripts.run(
-            conn,
-            "replay",
-            plan.queue,
-            plan.release,
-            MARKS_SUFFIX,
-            MARKS_TTL_SECONDS,
-            now_ms,
-            *arguments,
-        )
-        outcomes, *failures = reply if isinstance(reply, tuple) else ((), reply)
-        for copy, outcome in zip(batch, as_array(outcomes), strict=False):
-            verdict, detail = as_byte_strings(outcome)
-            if verdict == b"added":
-                yield Replay(to_text(copy.job.reference), f"{to_text(detail)}@{now_ms}", now_ms)
-            else:
-                plan.selection.skipped[copy.job] = _CONFLICTS[detail]
-        if failures:
-            raise scripts.script_rejected_error(
-                conn, f"add jobs to {plan.queue}", plan.queue, failures[0]
-            )
-
-
-def _iter_batches(copies: Sequence[JobCopy]) -> Iterator[list[JobCopy]]:
+def _iter_batches(conn: RedisConnection, plan: ReplayPlan) -> Iterator[_Batch]:
+    copies = plan.selection.copies
     batch: list[JobCopy] = []
     size = 0
     for copy in copies:
         batch.append(copy)
         size += sum(map(len, copy.job.first_fields.values()))
         if len(batch) == BATCH_SIZE or size > MAX_BATCH_BYTES or copy is copies[-1]:
-            yield batch
+            yield [copy.job for copy in batch], partial(_add_copies, conn, plan, batch)
             batch, size = [], 0
+    for start in range(0, len(plan.selection.existing), BATCH_SIZE):
+        jobs = plan.selection.existing[start : start + BATCH_SIZE]
+        yield jobs, partial(_retry_in_place, conn, plan, jobs)
+
+
+def _add_copies(
+    conn: RedisConnection, plan: ReplayPlan, batch: Sequence[JobCopy]
+) -> Iterator[Replay]:
+    now_ms = clock.now_ms()
+    arguments = chain.from_iterable(_list_arguments(copy, plan, now_ms) for copy in batch)
+    settings = (plan.release, MARKS_SUFFIX, MARKS_TTL_SECONDS, now_ms)
+    reply = scripts.run(conn, "replay", plan.queue, *settings, *arguments)
+    outcomes, *failures = reply if isinstance(reply, tuple) else ((), reply)
+    for copy, outcome in zip(batch, as_array(outcomes), strict=False):
+        verdict, detail = as_byte_strings(outcome)
+        if verdict == b"added":
+            yield Replay(to_text(copy.job.reference), f"{to_text(detail)}@{now_ms}", now_ms)
+        else:
+            plan.selection.skipped[copy.job] = _CONFLICTS[detail]
+    if failures:
+        action = f"add jobs to {plan.queue}"
+        raise scripts.script_rejected_error(conn, action, plan.queue, failures[0])
 
 
 def _list_arguments(copy: JobCopy, plan: ReplayPlan, now_ms: int) -> tuple[bytes, ...]:
@@ -248,15 +263,21 @@ def _list_arguments(copy: JobCopy, plan: ReplayPlan, now_ms: int) -> tuple[bytes
     )
 
 
-def _retry_in_place(conn: RedisConnection, plan: ReplayPlan) -> Iterator[Replay]:
-    if plan.retry is None:
-        return
-    key = plan.queue.key(MARKS_SUFFIX)
-    pending = {job.id: job for job in plan.selection.existing}
+def _retry_in_place(
+    conn: RedisConnection, plan: ReplayPlan, batch: Sequence[PastJob]
+) -> Iterator[Replay]:
+    assert plan.retry  # noqa: S101  there are jobs to retry
+    key, selected = plan.queue.key(MARKS_SUFFIX), plan.retry.selected
+    unchanged = {job.id: job for job in batch}
+    places = {
+        state: {job: places[job] for job in unchanged if job in places}
+        for state, places in selected.places.items()
+    }
+    retry = replace(plan.retry, selected=replace(selected, places=places))
     with UndoFile(None, server="", db=conn.db, reason="retry") as no_file:
-        for step in change_rules.iter_steps(conn, plan.retry, no_file):
-            references = [to_text(pending.pop(job).reference) for job in step.changed]
-            marks = [("HSET", key, to_bytes(name), to_bytes(name)) for name in references]
+        for step in change_rules.iter_steps(conn, retry, no_file):
+            references = [to_text(unchanged.pop(job).reference) for job in step.changed]
             yield from (Replay(name, name, clock.now_ms()) for name in references)
+            marks = [("HSET", key, to_bytes(name), to_bytes(name)) for name in references]
             execute_pipeline(conn, [*marks, ("EXPIRE", key, MARKS_TTL_SECONDS)])
-    plan.selection.skipped.update(dict.fromkeys(pending.values(), "changed"))
+    plan.selection.skipped.update(dict.fromkeys(unchanged.values(), "changed"))

@@ -12,8 +12,8 @@ from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.text import to_bytes, to_text
 
 SkipReason = Literal[
-    "replayed", "copy", "copy lost", "unfinished", "unobserved", "lost", "unread", "flow",
-    "scheduled", "database", "ambiguous", "id", "deduplication", "changed",
+    "replayed", "interrupted", "copy", "copy lost", "unfinished", "unobserved", "lost", "unread",
+    "flow", "scheduled", "database", "ambiguous", "id", "deduplication", "changed",
 ]  # fmt: skip
 """`id` and `deduplication` mean that another job has had the custom ID, or holds the other one."""
 
@@ -25,7 +25,9 @@ class ServerFacts(Struct, frozen=True, kw_only=True):
     copies: Mapping[bytes, bytes]
     """The last copy of each job that was run again, both as a `PastJob.reference`."""
     all_copies: Collection[bytes]
-    lost_copies: Collection[bytes]
+    lost_copies: Collection[bytes] = ()
+    pending: Collection[bytes] = ()
+    """The jobs that an earlier run was about to queue when it was last heard of."""
     timestamps: Mapping[bytes, bytes]
     """The timestamp of the job that now has each ID."""
     held_ids: Collection[bytes]
@@ -100,6 +102,7 @@ def _find_obstacle(job: PastJob, facts: ServerFacts, options: ReplayOptions) -> 
         "unread": not job.first_fields,
         "copy lost": facts.copies.get(job.reference) in facts.lost_copies,
         "replayed": job.reference in facts.copies and not options.again,
+        "interrupted": job.reference in facts.pending and not options.again,
         "lost": job.state == "lost" or (is_doubtful and job.steps[-1].loss),
         "unobserved": is_doubtful and job.steps[-1].kind not in ("removed", "deleted"),
         "unfinished": not job.is_finished,

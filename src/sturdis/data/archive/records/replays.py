@@ -27,10 +27,14 @@ class Replay(Struct, frozen=True):
     time_ms: int
 
 
-class _StoredReplays(Struct, frozen=True, kw_only=True):
+class ReplayRecord(Struct, frozen=True, kw_only=True):
+    """What one run has done, or a part of it."""
+
     format: int = formats.FIRST_VERSION
     queue: Queue
     replays: Sequence[Replay]
+    pending: Sequence[str] = ()
+    """The jobs that the run was about to queue. It is unknown whether it has."""
 
 
 def build_name() -> str:
@@ -39,19 +43,19 @@ def build_name() -> str:
     return f"{_PREFIX}{clock.now_ms()}-{secrets.token_hex(3)}{layout.RECORD_SUFFIX}"
 
 
-def save(store: Store, name: str, queue: Queue, replays: Sequence[Replay]) -> None:
-    """Store or replace the record of a run."""
-    store.upload(name, restores.encode_record(_StoredReplays(queue=queue, replays=replays)))
+def save(store: Store, name: str, record: ReplayRecord) -> None:
+    """Store or replace a record."""
+    store.upload(name, restores.encode_record(record))
 
 
-def iter_replays(store: Store, queue: Queue, since_ms: int) -> Iterator[Replay]:
-    """Yield a queue's replays, oldest first.
+def iter_records(store: Store, queue: Queue, since_ms: int) -> Iterator[ReplayRecord]:
+    """Yield a queue's records, oldest first.
 
     Raises:
         ArchiveError: `archive.damaged` if a record from `since_ms` on cannot be read.
     """
     for name, _size in store.objects(_PREFIX):
-        record = restores.read_record(store, name, _StoredReplays)
+        record = restores.read_record(store, name, ReplayRecord)
         if record is None and name >= f"{_PREFIX}{since_ms:013}":
             with suppress_codes("archive.damaged"):
                 next(iter(store.read(name)), None)  # raises `archive.key` if that is the cause
@@ -62,4 +66,4 @@ def iter_replays(store: Store, queue: Queue, since_ms: int) -> Iterator[Replay]:
                 do="if those jobs can safely run once more, delete that object from the backup",
             )
         if record and record.queue == queue:
-            yield from record.replays
+            yield record
