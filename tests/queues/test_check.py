@@ -93,6 +93,14 @@ def test_check_repair_and_undo_run_each_job_once(conn, package, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("package", ["bullmq-5", "bullmq-5.40", "bullmq-4", "bull"])
+def test_repeatables_with_different_job_ids_are_not_duplicates(conn, package):
+    node(conn, package, "tenants")
+    assert conn.call("ZCARD", "bull:mails:repeat") == 2
+    assert count_problems(conn) == {}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq-5", "bullmq-4", "bull"])
 def test_repeatable_is_restarted_from_its_last_job(conn, package, tmp_path):
     node(conn, package, "repeatable")

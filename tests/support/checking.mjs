@@ -48,6 +48,11 @@ const tasks = {
     await open('mails').add('tick', { n: 7 }, { repeat: { every: 300 } });
   },
 
+  async tenants() {
+    const repeat = { pattern: '0 3 * * *' };
+    for (const jobId of ['north', 'south']) await open('mails').add('sync', {}, { jobId, repeat });
+  },
+
   // Prints a value from the data of three jobs.
   async ticks() {
     let ticks = 0;

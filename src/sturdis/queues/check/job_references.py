@@ -157,7 +157,9 @@ def inspect_schedulers(
     jobless: list[tuple[Scheduler, ScheduledJob | None]] = []
     for scheduler, job in _read_schedulers(checked, is_sample=is_sample):
         if job and not job.is_finished:
-            running.append((scheduler._replace(data=b""), job._replace(options=b"")))
+            # Only a legacy repeatable job has its custom ID in the options.
+            options = b"" if scheduler.has_template else job.options
+            running.append((scheduler._replace(data=b""), job._replace(options=options)))
         else:
             jobless.append((scheduler, job))
     matched_ids = {job.id for _scheduler, job in running}
