@@ -2,8 +2,8 @@
 
 Prints each measurement with its limit, and exits with 1 if any limit is exceeded. Runs are
 interleaved, so that machine load affects both sides equally. Use `make bench ARGS=startup` to run a
-single benchmark, or `ARGS=quick` for a selection that takes under ten minutes. Only `libraries`,
-`live`, `restore`, `rollback`, `sequences` and `takeover` take options:
+single benchmark, or `ARGS=quick` for a selection that takes under ten minutes. Only `doctor`,
+`libraries`, `live`, `restore`, `rollback`, `sequences` and `takeover` take options:
 `make bench ARGS="live --help"`.
 """
 
@@ -18,6 +18,7 @@ from bench import (
     auto_restore,
     check,
     distance,
+    doctor,
     encryption,
     harm,
     history,
@@ -47,6 +48,7 @@ from bench.aging import run as aging
 BENCHES: Mapping[str, Callable[..., bool]] = {
     "startup": startup.run,
     "look": lambda: all([look.run(), distance.measure_doctor()]),
+    "doctor": doctor.run,
     "throughput": throughput.run,
     "scan": scan.run,
     "aof_scan": aof_scan.run,
@@ -81,6 +83,7 @@ def main(names: list[str]) -> int:
     """Run the given benchmarks, or all of them. Return 1 if any limit is exceeded."""
     os.environ.pop("STURDIS_TARGET", None)
     if any(name.startswith("-") for name in names) and names[0] in {
+        "doctor",
         "libraries",
         "live",
         "restore",

@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.text import Text
 
 from sturdis.access.local import binaries, ports
-from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
+from sturdis.health.doctor.rules.clients.workers import MAX_RECONNECT_SECONDS
 
 WIDTH = 80
 README_WIDTH = 88

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
+from sturdis.health.doctor.rules.clients.workers import MAX_RECONNECT_SECONDS
 from tests.cluster.applying import ApplyRunner, extract_commands, run_in_shell
 from tests.cluster.deployments import POD, RunningDeployment
 from tests.cluster.diagnosed import doctor, redis

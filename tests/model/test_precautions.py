@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from sturdis.cli.shared.options import make_command_builder
 from sturdis.health.doctor.logs import findings, kinds
-from sturdis.health.doctor.rules import server as doctor_server
+from sturdis.health.doctor.rules.redis import server as doctor_server
 from sturdis.health.verify import checks
 from sturdis.model import precautions, providers
 from sturdis.model.commands import Commands

@@ -14,8 +14,10 @@ from sturdis.health.doctor.facts import (
     ServerActivity,
     ServerLoadSample,
 )
-from sturdis.health.doctor.rules.server import InspectedServer
+from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
+from sturdis.health.doctor.rules.redis.server import InspectedServer
 from sturdis.model.bullmq.queues import MemoryShare, Queue
+from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.facts import SKIPPED_WRITE_CHECK, NotVisible
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
@@ -123,3 +125,15 @@ def diagnose_full_memory(**live: Any) -> Diagnosis:
     info = healthy.INFO | {"used_memory": "640000000"}
     (diagnosis,) = get_diagnoses(replace(server, server=replace(server.server, info=info)))
     return diagnosis
+
+
+def make_outcomes(failed, finished, age=1, error="Timeout"):
+    """Return a history in which failures are spread evenly, from the first job to the last."""
+    positions = {n * (finished - 1) // (failed - 1) for n in range(failed)}
+    events = (
+        HistoryEvent(age + n / 10, "failed", f"job-{n}", error, signature=signature_id(error))
+        if n in positions
+        else HistoryEvent(age + n / 10, "completed", f"job-{n}")
+        for n in reversed(range(finished))
+    )
+    return RecentQueueHistory([*events])

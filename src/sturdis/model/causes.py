@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 
 from msgspec import Struct
 
-from sturdis.model.explanation import Cause, Likelihood
+from sturdis.model.explanation import UNCONFIRMED, Cause, Likelihood
 from sturdis.model.steps import Steps, StepsLike, collect_steps, mark_fallback
 
 
@@ -21,7 +21,7 @@ class Candidate(Struct, frozen=True):
     ruled_out_by: Collection[str] = ()
     """These take precedence over `confirmed_by`."""
     needs_confirmation: bool = False
-    """Whether the cause is too rare, or its fix too risky, to be shown without evidence."""
+    """Whether the cause is too rare, or its fix too risky, to be listed without evidence."""
 
 
 class Assessment(Struct, frozen=True):
@@ -42,12 +42,15 @@ def assess_causes(
     facts: Collection[str],
     observation: StepsLike,
     then: StepsLike = None,
+    *,
+    lists_unconfirmed: bool = False,
 ) -> Assessment:
-    """Drop the causes that are ruled out. Start with a fix only if exactly one is confirmed.
+    """Return the confirmed causes. Start with a fix only if there is exactly one.
 
     `observation` is a step that changes nothing, and tells the remaining causes apart. A cause that
     is merely the last one left is not confirmed, since the list may be incomplete. `then` holds
-    the steps that apply to every cause.
+    the steps that apply to every cause. `lists_unconfirmed` is for an error message, which leaves
+    only a few causes: without a confirmed one, all are returned that are not ruled out.
     """
     confirmed: list[Candidate] = []
     possible: list[Candidate] = []
@@ -59,7 +62,7 @@ def assess_causes(
         elif support := [name for name in candidate.confirmed_by if name in facts]:
             confirmed.append(candidate)
             supporting_facts += support
-        elif not candidate.needs_confirmation:
+        elif lists_unconfirmed and not candidate.needs_confirmation:
             possible.append(candidate)
     is_settled = len(confirmed) == 1
     remaining = confirmed or possible
@@ -67,8 +70,9 @@ def assess_causes(
     fixes = [collect_steps(candidate.fix) for candidate in remaining]
     starts_with_fix = is_settled and any(fixes)
     steps = collect_steps(None if starts_with_fix else observation, order_fixes(fixes, then))
+    causes = tuple(Cause(candidate.text, likelihood) for candidate in remaining)
     return Assessment(
-        causes=tuple(Cause(candidate.text, likelihood) for candidate in remaining),
+        causes=causes if causes or lists_unconfirmed else UNCONFIRMED,
         steps=tuple(dict.fromkeys(steps)),
         deciding_facts=tuple(dict.fromkeys(supporting_facts or opposing_facts)),
     )

@@ -21,6 +21,8 @@ class Likelihood(Enum):
     LIKELY = "likely"
     POSSIBLE = "possible"
     UNLIKELY = "unlikely"
+    UNCONFIRMED = "unconfirmed"
+    """No cause has evidence. The text says where the known causes are listed."""
 
 
 class Cause(Struct, frozen=True):
@@ -30,10 +32,16 @@ class Cause(Struct, frozen=True):
     likelihood: Likelihood = Likelihood.POSSIBLE
 
 
+KNOWN_CAUSES_PAGE = "docs/findings.md"
+
+UNCONFIRMED = (Cause(f"{KNOWN_CAUSES_PAGE}#known-causes", Likelihood.UNCONFIRMED),)
+"""The `causes` of a finding for which no cause has evidence."""
+
 _CAUSE_LABELS = {
     Likelihood.LIKELY: "Likely cause",
     Likelihood.POSSIBLE: "Possible cause",
     Likelihood.UNLIKELY: "Less likely cause",
+    Likelihood.UNCONFIRMED: "The cause is not confirmed. Known causes",
 }
 
 
@@ -120,6 +128,12 @@ class Explanation(Struct, frozen=True, kw_only=True):
         """Return the causes that have one of the given likelihoods."""
         return tuple(cause for cause in self.causes if cause.likelihood in likelihoods)
 
+    def link_known_causes(self, finding_id: str) -> "Explanation":
+        """Return a copy that refers to one finding's known causes, unless it has a cause."""
+        causes = tuple(c for c in self.causes if c.likelihood is not Likelihood.UNCONFIRMED)
+        link = Cause(f"{KNOWN_CAUSES_PAGE}#{finding_id.replace('.', '')}", Likelihood.UNCONFIRMED)
+        return self if causes == self.causes else replace(self, causes=causes or (link,))
+
     def drop_unlikely_causes(self) -> "Explanation":
         """Return a copy without the less likely causes and their steps, if it has any."""
         if not self.get_causes(Likelihood.UNLIKELY):
@@ -156,13 +170,17 @@ class Explanation(Struct, frozen=True, kw_only=True):
 
     def to_dict(self) -> dict[str, object]:
         """Return the JSON fields that `doctor`, `verify` and `watch` share."""
+        links = self.get_causes(Likelihood.UNCONFIRMED)
         return {
             "summary": self.summary,
             "evidence": [*self.evidence, *self.listing],
             "impact": self.impact,
             "causes": [
-                {"text": cause.text, "likelihood": cause.likelihood.value} for cause in self.causes
+                {"text": cause.text, "likelihood": cause.likelihood.value}
+                for cause in self.causes
+                if cause not in links
             ],
+            "known_causes": links[0].text if links else None,
             "steps": [step.to_dict() for step in self.steps],
         }
 

@@ -8,6 +8,7 @@ from msgspec import Struct
 from sturdis.access.bullmq import pausing, version_detection
 from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import UsageError
+from sturdis.model.bullmq.applications import find_application
 from sturdis.model.bullmq.queues import PAUSE_FIELD, PauseRecord, Queue, parse_pause
 from sturdis.model.replies import as_text
 from sturdis.model.running_command import suggest
@@ -91,7 +92,8 @@ def plan_change(
         search: Job filters, applied to the states from `get_search_states`.
         release: The BullMQ major version, if specified by the user.
         searched: Called with the number of jobs read so far.
-        resets_attempts: Whether to reset the attempt count of retried jobs.
+        resets_attempts: Whether to reset the attempt count of retried jobs. Some applications
+            always need that.
 
     Raises:
         UsageError: `usage` if the queue does not exist or none of the specified jobs
@@ -133,7 +135,8 @@ def plan_change(
         unevaluated=unevaluated,
         skipped=skipped,
         stayed=unchanged,
-        resets_attempts=resets_attempts,
+        resets_attempts=resets_attempts
+        or (action == "retry" and find_application(queue).resets_attempts),
         states=search.states,
         is_release_unknown=is_unknown,
         blocked_parents=frozenset(parents),

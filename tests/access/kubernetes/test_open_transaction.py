@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.access.kubernetes.open_transaction import SCRIPT
-from sturdis.health.doctor.rules.server import diagnose_facts
+from sturdis.health.doctor.rules.redis.server import diagnose_facts
 from sturdis.model.aof import resp
 from sturdis.model.spec import Spec
 from tests.support import shells

@@ -147,7 +147,7 @@ def test_compose_guide_sends_first_notification(project):
             seconds=240,
         )
         run(f"curl -f http://{LOOPBACK}:9180/healthz")
-        assert "no current problems" in run(f"{doctor}\n[ $? = 1 ]")  # a stock Redis has warnings
+        assert "settings are unsafe" in run(f"{doctor}\n[ $? = 1 ]")  # as in any stock Redis
         for command in commands:
             run(command)
         prefix = re.search(r"docker compose .*? sturdis sturdis", host.compose("logs", "receiver"))

@@ -16,7 +16,7 @@ from sturdis.data.archive.stream import status
 from sturdis.data.restore import swap
 from sturdis.data.restore.fetching import strip_transactions
 from sturdis.health.doctor.observe import server as observe_server
-from sturdis.health.doctor.rules import transactions
+from sturdis.health.doctor.rules.redis import transactions
 from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN

@@ -77,7 +77,8 @@ def test_blames_backlog_on_timeouts_that_use_most_worker_time(seed):
 @seeds
 def test_quick_failures_do_not_explain_the_backlog(seed):
     finding = diagnose_backlog(simulate_worker(seed, failure_seconds=0.1, success_seconds=1))
-    assert "too few workers" in finding.why
+    assert "run more workers" in finding.do.lower()
+    assert "Likely cause" not in finding.why
     assert "timed out" not in finding.seen
 
 
@@ -95,7 +96,8 @@ def test_multi_step_job_is_not_counted_as_wasted_time(seed):
     steps = [replace(job, error="", attempts=0) for job in history.requeued]
     finding = diagnose_backlog(replace(history, requeued=steps))
     assert "postponed" in finding.seen
-    assert "too few workers" in finding.why
+    assert "run more workers" in finding.do.lower()
+    assert "Likely cause" not in finding.why
 
 
 @seeds
@@ -180,7 +182,7 @@ def test_job_hashes_show_whether_bull_started_the_stalled_jobs(started_count):
         for number in range(5)
     ]
     findings = {item.id: item for item in diagnose(RecentQueueHistory(failed=jobs)).found}
-    assert ("event loop" in findings["jobs.stalling"].why) == (started_count > 0)
+    assert ("lockDuration" in findings["jobs.stalling"].do) == (started_count > 0)
 
 
 @pytest.mark.parametrize("count", [1, 50])

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, ServerLoadSample, SlowCommand, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
-from sturdis.health.doctor.rules import connections, memory
+from sturdis.health.doctor.rules.clients import connections
+from sturdis.health.doctor.rules.redis import memory
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import MemoryShare, Queue
@@ -102,10 +103,10 @@ def test_former_master_is_only_blamed_after_a_failover(worked, live, mark, name)
 def test_worker_running_stall_checks_is_not_disconnected(checked, is_silent):
     samples = queue(IDLE, history=RecentQueueHistory(checked=checked))
     assert (
-        "NAT"
+        "gone silent"
         in get_only_diagnosis(
             make_running_server(queues=samples, clients=[replace(READER, idle=35)])
-        ).why
+        ).title
     ) == is_silent
 
 
@@ -270,10 +271,10 @@ def test_bull_producer_needs_only_one_connection():
 @pytest.mark.parametrize(
     ("errors", "is_named"), [({}, False), ({"errorstat_OOM": "count=4"}, True)]
 )
-def test_empty_server_finding_lists_rejected_writes_as_cause(errors, is_named):
+def test_empty_server_note_mentions_rejected_writes(errors, is_named):
     info = make_info_change(**errors)["after"]
     (note,) = get_notes(make_running_server(clients=[WORKER], before=info, after=info))
-    assert ("the server has refused writes" in note) == is_named
+    assert ("The server has refused writes" in note) == is_named
 
 
 @pytest.mark.parametrize(

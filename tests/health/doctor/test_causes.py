@@ -105,7 +105,8 @@ def test_detects_connections_dropped_by_a_proxy(app, server):
         "silence",
     )
     finding = get_worker_findings(server)["proxied"]
-    assert "Possible causes:\n- a NAT" in finding.why
+    assert "connections have gone silent" in finding.what
+    assert "the connection was dropped" in finding.do
     assert "socketTimeout" in finding.do
     assert finding.since is not None
     app.do("notice-drops")

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import NOT_SAMPLED
-from sturdis.health.doctor.rules.server import InspectedServer
+from sturdis.health.doctor.rules.redis.server import InspectedServer
 from sturdis.model.facts import SKIPPED_WRITE_CHECK, KeySample, NotVisible, ServerFacts
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec

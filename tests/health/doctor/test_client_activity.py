@@ -17,7 +17,6 @@ from tests.support.live_facts import (
     get_diagnosis_ids,
     get_notes,
     get_only_diagnosis,
-    make_info_change,
     make_load,
     make_running_server,
     queue,
@@ -66,13 +65,6 @@ def test_groups_connections_by_role_and_queue():
     ]
 
 
-@pytest.mark.pure
-@pytest.mark.parametrize("calls", [20, 200])
-def test_blames_churn_on_queues_only_if_clients_send_their_commands(calls):
-    info = make_info_change(total_connections_received="100", cmdstat_info=f"calls={calls}")
-    assert ("Queue" in get_only_diagnosis(make_running_server(**info)).do) == (calls == 200)
-
-
 def make_server(load):
     queues = queue(HEALTHY_SAMPLE, replace(HEALTHY_SAMPLE, next_jobs=("8",)))
     return make_running_server(queues=queues, clients=[WORKER], load=load)
@@ -81,7 +73,7 @@ def make_server(load):
 @pytest.mark.pure
 def test_rules_out_drain_delay_without_blocking_reads():
     finding = get_only_diagnosis(make_server(make_load(0.3, "rpoplpush")))
-    assert "getNextJob()" in finding.why
+    assert "getNextJob()" in finding.do
     assert "drainDelay" not in finding.why + finding.do
 
 

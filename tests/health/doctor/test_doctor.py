@@ -19,7 +19,7 @@ from sturdis.drill.load.plan import JobKind
 from sturdis.drill.local.shim import Shim
 from sturdis.health.doctor import run
 from sturdis.health.doctor.observe import files as observe_files
-from sturdis.health.doctor.rules.data import DataFiles
+from sturdis.health.doctor.rules.redis.data import DataFiles
 from sturdis.model.address import Address
 from sturdis.model.aof.legacy_formats import FolderServer
 from tests import matrix

@@ -13,7 +13,7 @@ from sturdis.health.doctor.facts import (
     SlowCommand,
 )
 from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
-from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
+from sturdis.health.doctor.rules.queues.outcomes import STALLED_ERROR
 from sturdis.model.bullmq.queues import Queue
 from tests.support import healthy_facts as healthy
 from tests.support.live_facts import (
@@ -51,11 +51,10 @@ def test_advice_names_only_options_of_the_workers_client(worker, options):
     advice = get_only_diagnosis(
         make_running_server(queues=queue(IDLE, history=RecentQueueHistory()), clients=[worker])
     ).do
-    _check, restart, code = advice.split("\n", 2)
+    _check, code = advice.split("\n", 1)
     candidates = ("socketTimeout", "socket_timeout", "If you use ioredis")
     assert [option for option in candidates if option in code] == options
-    assert restart.startswith("Restart the workers")
-    assert "socket" not in restart
+    assert "Restart the workers" not in advice
 
 
 @pytest.mark.parametrize("name", ["jobs", "mails"])
@@ -64,7 +63,9 @@ def test_stalls_in_bull_get_the_options_of_bull(name):
     history = RecentQueueHistory(
         failed=[SampledJob("1", started=65, finished=5, error=STALLED_ERROR)]
     )
-    finding = get_only_diagnosis(make_running_server(queues=queue(sample, history=history)))
+    new_worker = replace(WORKER, name=sample.queue.worker_names[0], age=0, command="brpoplpush")
+    server = make_running_server(queues=queue(sample, history=history), clients=[new_worker])
+    finding = get_only_diagnosis(server)
     assert "settings.lockDuration" in finding.do
     assert "worker.close" not in finding.do
     assert "skipLockRenewal" not in finding.why

@@ -95,4 +95,4 @@ def test_reports_a_timeout_as_a_problem(tmp_path):
         activity = sample_server(address.parse(url_of(server)))
     result = run.diagnose_server(Spec(), replace(make_running_server(), activity=activity))
     assert get_finding(result, "server.slow").is_active_problem
-    assert "no current problems" not in render_output(result)
+    assert "no problems" not in render_output(result)

@@ -155,7 +155,7 @@ def test_counts_only_the_last_outcome_of_a_retried_bull_job(server):
         for channel, job in outcomes:  # a stand-in for Bull's messages
             server.call("PUBLISH", queue.key(channel), json.dumps({"jobId": job, "val": "error"}))
         published = listener.collect_outcomes()[queue]
-    assert published.completed == 1
+    assert len(published.results) == 1
     assert [failure.job for failure in published.failures] == ["2"]
 
 

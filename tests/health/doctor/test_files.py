@@ -11,10 +11,10 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import NOT_SAMPLED
 from sturdis.health.doctor.fixes import heal
 from sturdis.health.doctor.fixes.heal import WriteProbeResult, WriteState
-from sturdis.health.doctor.rules import data, disk_writes
-from sturdis.health.doctor.rules.data import AofLoadProblem, DataFiles
-from sturdis.health.doctor.rules.disk_writes import LoggedWriteFailures
-from sturdis.health.doctor.rules.server import InspectedServer
+from sturdis.health.doctor.rules.redis import data, disk_writes
+from sturdis.health.doctor.rules.redis.data import AofLoadProblem, DataFiles
+from sturdis.health.doctor.rules.redis.disk_writes import LoggedWriteFailures
+from sturdis.health.doctor.rules.redis.server import InspectedServer
 from sturdis.model.aof.scan import AofScanResult, TailKind
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import SKIPPED_WRITE_CHECK, NotVisible

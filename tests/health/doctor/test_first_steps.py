@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.duplicate_jobs import BacklogContents
 from sturdis.health.doctor.facts import (
-    FailureStats,
     KeyCheck,
     QueueSample,
     QueueSamples,
@@ -33,6 +32,7 @@ from tests.support.live_facts import (
     WORKER,
     client,
     make_load,
+    make_outcomes,
     make_running_server,
     queue,
 )
@@ -48,7 +48,7 @@ def make_failing_queue(name, errors, finished=20):
     sample = QueueSample(Queue("bull", name), {"failed": 20}, counter=finished)
     jobs = (build_failed_job(str(job), 5, errors[job % len(errors)]) for job in range(20))
     return QueueSamples(
-        sample, sample, failures=FailureStats(20, finished, 5), failed_groups=group_failures(jobs)
+        sample, sample, history=make_outcomes(20, finished, 5), failed_groups=group_failures(jobs)
     )
 
 
@@ -147,17 +147,17 @@ def test_rules_out_a_rate_limit_that_is_far_from_reached(limit, is_listed):
         events, waiting=[SampledJob("new", added=100)], limits=QueueLimits(rate=(limit, 1))
     )
     result = diagnose_backlog(make_load(0.1), BacklogContents(600), history=history)
-    assert ("rate limit" in get_finding(result, "queue.backlog").why) == is_listed
+    assert ("rate limit" in get_finding(result, "queue.backlog").do) == is_listed
 
 
 @pytest.mark.parametrize(
     ("wait", "used", "expected"),
     [
         (0, 1, "Likely cause: there are too few workers"),
-        (0, 500, "- the queue has reached its rate limit"),
-        (0.1, 1, "- the queue has reached its rate limit"),
+        (0, 500, "as fast as the rate limit allows"),
+        (0.1, 1, "as fast as the rate limit allows"),
         (0.8, 1, "rate limit is the bottleneck"),
-        (0.8, 500, "- a rate limit holds jobs back"),
+        (0.8, 500, "and the limiter option"),
     ],
 )
 def test_evaluates_a_worker_limiter_by_the_waits_between_jobs(wait, used, expected):
@@ -173,7 +173,8 @@ def test_evaluates_a_worker_limiter_by_the_waits_between_jobs(wait, used, expect
         limits=QueueLimits(used=used),
     )
     result = diagnose_backlog(make_load(0.1), BacklogContents(600), active=1, history=history)
-    assert expected in get_finding(result, "queue.backlog").why
+    finding = get_finding(result, "queue.backlog")
+    assert expected in (finding.do if "not confirmed" in finding.why else finding.why)
 
 
 @pytest.mark.parametrize(
@@ -181,7 +182,7 @@ def test_evaluates_a_worker_limiter_by_the_waits_between_jobs(wait, used, expect
     [
         (None, "compare the number"),
         ((3, 5000), "if this is not intended, clear"),
-        ((900, 5000), "check whether the workers"),
+        ((900, 5000), "a worker has two connections"),
     ],
 )
 def test_blames_a_limit_for_a_stuck_queue_only_if_it_is_reached(rate, first_step):

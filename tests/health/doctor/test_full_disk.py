@@ -11,8 +11,8 @@ from sturdis.drill import fault_options
 from sturdis.errors import TargetError
 from sturdis.health.doctor import run
 from sturdis.health.doctor.fixes import run as doctor_fixes
-from sturdis.health.doctor.rules import disk_writes
-from sturdis.health.doctor.rules.disk_writes import LoggedWriteFailures
+from sturdis.health.doctor.rules.redis import disk_writes
+from sturdis.health.doctor.rules.redis.disk_writes import LoggedWriteFailures
 from tests.drill.rigs import faulty, figure
 from tests.support.examining import advised_commands
 from tests.support.running import SERVERS

@@ -15,7 +15,6 @@ from sturdis.health.doctor.conflicts import defer_conflicting_steps
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.duplicate_jobs import BacklogContents
 from sturdis.health.doctor.facts import (
-    FailureStats,
     KeyCheck,
     QueueSamples,
     SlowCommand,
@@ -37,6 +36,7 @@ from tests.support.live_facts import (
     MAILS,
     WORKER,
     make_load,
+    make_outcomes,
     make_running_server,
 )
 
@@ -83,7 +83,7 @@ def backlog(copies=0, **history):
 def failing(finished, error="Timeout"):
     return stuck(
         replace(IDLE, counts={"failed": 20}, counter=finished),
-        failures=FailureStats(20, finished, 5),
+        history=make_outcomes(20, finished, 5),
         failed_groups=group_failures(build_failed_job(str(job), 5, error) for job in range(20)),
     )
 

@@ -5,12 +5,9 @@ import re
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from unittest import mock
 
 import pytest
-from msgspec import structs
 
 from sturdis.access.local import clock
 from sturdis.access.metrics import queues
@@ -100,17 +97,10 @@ def read_stuck_queue_metrics(server: Server) -> dict[str, list[str]]:
     }
 
 
-@contextmanager
-def allow_time_for_key_checks() -> Iterator[None]:
-    """Give `watch` the time limit of `doctor`. Its own would make the findings depend on load."""
-    seconds = key_check.SMALL_SERVER_CHECK_BUDGET.seconds
-    budget = structs.replace(key_check.WATCH_CHECK_BUDGET, seconds=seconds)
-    with mock.patch.object(key_check, "WATCH_CHECK_BUDGET", budget):
-        yield
-
-
 def check_as_watch(url: str) -> Diagnoses:
     session = DoctorSession(error_texts=True)
+    # The time limit of `watch` would make the findings depend on the machine's load.
+    session.key_check_seconds = key_check.SMALL_SERVER_CHECK_BUDGET.seconds
     with session.collect_samples():
         return doctor(url, routine=session)
 
@@ -128,7 +118,6 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
                 assert process.stdout.readline() == "ready\n"
                 wait_for_incidents(server)
                 with (
-                    allow_time_for_key_checks(),
                     LatencyProxy(server.port, 40) as proxy,
                     ThreadPoolExecutor() as pool,
                 ):

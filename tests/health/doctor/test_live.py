@@ -10,14 +10,13 @@ from msgspec.structs import replace
 from sturdis.cli.doctor.report import format_report
 from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import (
-    FailureStats,
     Latency,
     QueueSamples,
     ServerActivity,
     StuckQueueTimes,
 )
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
-from sturdis.health.doctor.rules import memory
+from sturdis.health.doctor.rules.redis import memory
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
@@ -39,6 +38,7 @@ from tests.support.live_facts import (
     get_notes,
     get_only_diagnosis,
     make_info_change,
+    make_outcomes,
     make_running_server,
     queue,
 )
@@ -154,7 +154,7 @@ def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
         make_running_server(queues=queue(defective, standstill=mark, history=history))
     )
     assert finding.id == "workers.idle"
-    assert "Upgrade BullMQ to 6.3.3" in finding.do
+    assert "It is fixed in 6.3.3" in finding.seen
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_stalled_check_key_does_not_prove_worker_is_alive(waited, events):
         make_running_server(queues=killed, clients=[client(command="evalsha", idle=8)])
     )
     assert finding.id == "workers.none"
-    assert finding.why.startswith("Possible causes:\n- the workers have stopped\n")
+    assert finding.why.startswith("The cause is not confirmed")
     restarted = make_running_server(
         queues=killed, clients=[client()], **make_info_change(uptime_in_seconds="3")
     )
@@ -184,10 +184,10 @@ def test_sentinel_bug_is_reported_only_with_sentinels():
     stuck = queue(replace(IDLE, release="5.56.5"))
     assert (
         "Sentinel"
-        not in get_only_diagnosis(make_running_server(queues=stuck, clients=[WORKER])).why
+        not in get_only_diagnosis(make_running_server(queues=stuck, clients=[WORKER])).seen
     )
     watched = [WORKER, client("sentinel-0a1b2c3d-cmd")]
-    assert "Sentinel" in get_only_diagnosis(make_running_server(queues=stuck, clients=watched)).why
+    assert "Sentinel" in get_only_diagnosis(make_running_server(queues=stuck, clients=watched)).seen
 
 
 def test_reports_unknown_worker_state():
@@ -208,19 +208,19 @@ def test_reports_unknown_worker_state():
 @pytest.mark.parametrize(
     ("failures", "severities"),
     [
-        (FailureStats(50, 50, 9), [Severity.CRITICAL]),
-        (FailureStats(25, 50, 9), [Severity.CRITICAL]),
-        (FailureStats(24, 50, 9), [Severity.SERIOUS]),
-        (FailureStats(10, 50, 9), [Severity.SERIOUS]),
-        (FailureStats(10, 51, 9), []),
-        (FailureStats(9, 30, 9), []),
-        (FailureStats(24, 50, 4000), []),
-        (FailureStats(50, 50, 9_000_000), []),
+        (make_outcomes(50, 50, 9), [Severity.CRITICAL]),
+        (make_outcomes(25, 50, 9), [Severity.CRITICAL]),
+        (make_outcomes(24, 50, 9), [Severity.SERIOUS]),
+        (make_outcomes(10, 50, 9), [Severity.SERIOUS]),
+        (make_outcomes(10, 51, 9), []),
+        (make_outcomes(9, 30, 9), []),
+        (make_outcomes(24, 50, 4000), []),
+        (make_outcomes(50, 50, 9_000_000), []),
     ],
 )
 def test_reports_queue_if_many_recent_jobs_failed(failures, severities):
     findings = get_diagnoses(
-        make_running_server(queues=queue(HEALTHY_SAMPLE, failures=failures), clients=[WORKER])
+        make_running_server(queues=queue(HEALTHY_SAMPLE, history=failures), clients=[WORKER])
     )
     assert [(finding.id, finding.severity) for finding in findings] == [
         ("jobs.failing", severity) for severity in severities
@@ -250,7 +250,7 @@ def test_jobs_without_workers_are_reported_with_client_list():
     assert finding.id == "workers.idle"
     assert finding.severity == Severity.CRITICAL
     assert "1 worker connection: 10.0.0.7:4000 blocked in BZPOPMIN for 1s" in finding.seen
-    assert "client kill addr 10.0.0.7:4000" in finding.do
+    assert not any(step.effect for step in finding.steps)
 
 
 @pytest.mark.slow

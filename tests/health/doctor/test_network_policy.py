@@ -3,7 +3,7 @@
 import pytest
 
 from sturdis.errors import SpecError
-from sturdis.health.doctor.rules.network_policy import mentions_service
+from sturdis.health.doctor.rules.kubernetes.network_policy import mentions_service
 from sturdis.model.render import network
 from sturdis.model.spec import Spec
 from tests.support.spec_text import parse

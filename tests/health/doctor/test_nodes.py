@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from sturdis.errors import ClusterError
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
 from sturdis.health.doctor.observe import reachability
-from sturdis.health.doctor.rules import nodes
-from sturdis.health.doctor.rules.nodes import RequestedNode
+from sturdis.health.doctor.rules.kubernetes import nodes
+from sturdis.health.doctor.rules.kubernetes.nodes import RequestedNode
 from sturdis.health.doctor.run import diagnose_deployment
 from sturdis.model.facts import PingFromPod, Unavailable
 from sturdis.model.report import Severity

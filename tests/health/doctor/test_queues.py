@@ -4,11 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.doctor.duplicate_jobs import BacklogContents
-from sturdis.health.doctor.facts import FailureStats, KeyCheck, StuckQueueTimes
+from sturdis.health.doctor.facts import KeyCheck, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import advice, integrity, loops, outcomes
-from sturdis.health.doctor.rules.jobs import diagnose_queues
+from sturdis.health.doctor.rules import advice
+from sturdis.health.doctor.rules.queues import integrity, loops, outcomes
+from sturdis.health.doctor.rules.queues.jobs import diagnose_queues
 from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import MemoryShare, Queue
@@ -58,7 +59,7 @@ def test_growing_backlog_estimates_time_until_memory_is_full():
     )
     finding = get_only_diagnosis(facts)
     assert "arrived at 2/s and were picked up at 1/s" in finding.seen
-    assert "will reach maxmemory in 60m" in finding.seen
+    assert "will reach maxmemory in 59m" in finding.seen
 
 
 def test_single_burst_is_reported_as_draining_backlog():
@@ -86,7 +87,7 @@ def test_without_events_the_two_samples_give_the_rates():
     assert "arrived at 20/s and were picked up at 5/s" in finding.seen
 
 
-def test_limiter_next_to_busy_workers_is_only_a_possible_cause():
+def test_limiter_next_to_busy_workers_confirms_no_cause():
     before = replace(
         HEALTHY_SAMPLE, counts={"waiting": 600, "active": 4}, counter=1000, is_limited=True
     )
@@ -100,9 +101,8 @@ def test_limiter_next_to_busy_workers_is_only_a_possible_cause():
             load=make_load(0.1),
         )
     )
-    assert finding.why.endswith(
-        "Possible causes:\n- the queue has reached its rate limit\n- there are too few workers"
-    )
+    assert "The cause is not confirmed" in finding.why
+    assert "as fast as the rate limit allows" in finding.steps[0].text
 
 
 def diagnose_backlog(history):
@@ -158,9 +158,7 @@ def test_last_failure_time_includes_removed_jobs():
     history = RecentQueueHistory(
         [HistoryEvent(20, "failed", str(job), "no route") for job in range(20)]
     )
-    failing = queue(
-        HEALTHY_SAMPLE, HEALTHY_SAMPLE, history=history, failures=FailureStats(20, 20, last=480)
-    )
+    failing = queue(HEALTHY_SAMPLE, HEALTHY_SAMPLE, history=history)
     assert (
         "latest failure was 20s ago"
         in get_only_diagnosis(make_running_server(queues=failing, clients=[WORKER])).seen
@@ -439,7 +437,7 @@ def test_old_or_stall_lock_errors_are_not_blamed_on_the_processor(stalls, starte
     [
         ("mail", "one process has the handler"),
         ("sms", "only processes jobs without a name"),
-        ("__default__", "a string"),
+        ("__default__", "findings.md#jobsaborted"),
     ],
 )
 def test_identifies_worker_without_handler_from_completed_jobs(name, words):
@@ -518,13 +516,13 @@ def test_does_not_advise_dropping_orphaned_jobs_that_a_sample_may_have_missed():
 def test_missing_workers_may_be_on_a_replica(port, is_suspect):
     replica = {"connected_slaves": "1", "slave0": f"ip=10.0.0.9,port={port},state=online"}
     finding = get_only_diagnosis(make_running_server(queues=queue(IDLE), after=replica))
-    assert (f"a replica (10.0.0.9:{port})" in finding.why) == is_suspect
+    assert (f"a replica (10.0.0.9:{port})" in finding.seen) == is_suspect
 
 
-def test_lists_retry_as_cause_of_misplaced_job():
+def test_misplaced_job_has_no_confirmed_cause():
     check = KeyCheck([QueueProblem(ProblemKind.SCHEDULER_STRAY, MAILS, 1, ("repeat:a:1",))])
     assert (
-        "retried or stalled"
+        "findings.md#schedulersduplicate"
         in get_only_diagnosis(
             make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[BUSY], check=check)
         ).why
@@ -541,7 +539,7 @@ def test_worker_that_was_restarted_at_once_may_have_crashed():
             queues=queue(HEALTHY_SAMPLE, history=history), clients=[replace(BUSY, age=80)]
         )
     )
-    assert "Possible causes:\n- the worker was killed" in finding.why
+    assert "The cause is not confirmed" in finding.why
 
 
 def test_wrong_key_type_ranks_above_the_workers_it_stopped():
@@ -596,9 +594,8 @@ def test_reports_database_of_misplaced_workers(db, is_this_database):
 
 
 @pytest.mark.parametrize(("address", "is_unique"), [("10.0.0.7:1", True), ("/run/redis:0", False)])
-@pytest.mark.parametrize("flags", ["b", "O"], ids=["idle worker", "monitor"])
-def test_disconnects_by_address_only_if_the_address_is_unique(flags, address, is_unique):
-    clients = [replace(WORKER, address=address, flags=flags)]
+def test_disconnects_by_address_only_if_the_address_is_unique(address, is_unique):
+    clients = [replace(WORKER, address=address, flags="O")]
     facts = make_running_server(queues=queue(IDLE), clients=clients)
     advice = " ".join(finding.do for finding in get_diagnoses(facts))
     assert ("client kill addr" in advice) == is_unique

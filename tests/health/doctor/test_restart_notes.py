@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.doctor.rules import restarts
+from sturdis.health.doctor.rules.redis import restarts
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.precautions import RESTORE_BEFORE_RESTART_HINT
 from tests.support import healthy_facts

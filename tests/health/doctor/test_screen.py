@@ -18,7 +18,7 @@ from sturdis.health.doctor.diagnosis import (
     TimelineEntry,
     rank_diagnoses,
 )
-from sturdis.health.doctor.facts import FailureStats, QueueSamples, StuckQueueTimes
+from sturdis.health.doctor.facts import QueueSamples, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.notes import Note
 from sturdis.model.bullmq.coverage import SearchCoverage
@@ -36,7 +36,14 @@ from tests.support.answers import (
     require_properties,
     with_flush_in_backup,
 )
-from tests.support.live_facts import HEALTHY_SAMPLE, IDLE, MAILS, WORKER, make_running_server
+from tests.support.live_facts import (
+    HEALTHY_SAMPLE,
+    IDLE,
+    MAILS,
+    WORKER,
+    make_outcomes,
+    make_running_server,
+)
 
 pytestmark = pytest.mark.pure
 
@@ -224,8 +231,8 @@ def make_completed_jobs(count):
 HUNG = SampledJob("6", started=90_000, lock=20)
 
 UNWELL = {
-    "a tenth fails": make_active_queue(failed=7, failures=FailureStats(7, 70, 1)),
-    "a third fails": make_active_queue(failed=24, failures=FailureStats(24, 72, 1)),
+    "a tenth fails": make_active_queue(failed=7, history=make_outcomes(7, 70, 1)),
+    "a third fails": make_active_queue(failed=24, history=make_outcomes(24, 72, 1)),
     "a backlog grows": make_active_queue(
         (450, 481), history=RecentQueueHistory(completed=make_completed_jobs(3))
     ),
@@ -263,7 +270,7 @@ def test_headline_reports_running_jobs_and_unsafe_settings():
         diagnose_queues(make_active_queue()).with_findings(unsafe)
     ).split("\n")
     assert first == "Jobs are being processed, but the server's settings are unsafe"
-    assert last.endswith("no current problems found, 1 warning.")
+    assert last.endswith(": 1 warning.")
 
 
 @pytest.mark.parametrize(
@@ -338,7 +345,7 @@ def make_mixed_queue_report():
     history = RecentQueueHistory(
         failed=declined, completed=make_completed_jobs(3), read_ms=NOW * 1000
     )
-    failing = make_active_queue(failed=24, failures=FailureStats(24, 72, 1), history=history)
+    failing = make_active_queue(failed=24, history=history)
     payments = {"queue": Queue("bull", "payments"), "events": 300}
     failing = replace(
         failing,

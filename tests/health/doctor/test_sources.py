@@ -13,7 +13,7 @@ from sturdis.cli.queues.detail import read_health
 from sturdis.health.doctor.facts import ServerLoadSample, SlowCommand
 from sturdis.health.doctor.observe.activity import parse_slowlog
 from sturdis.health.doctor.observe.job_sizes import add_job_sizes
-from sturdis.health.doctor.rules.memory import set_cleanup_advice
+from sturdis.health.doctor.rules.redis.memory import set_cleanup_advice
 from sturdis.model import address
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.commands import DEFAULT_COMMANDS
@@ -74,7 +74,7 @@ def test_queues_show_finds_the_largest_field(server, conn, count, permission, cl
     server.call("RPUSH", MAILS.key("77:logs"), "x" * 9000)
     server.call("HSET", MAILS.key("78"), "progress", "x" * 5000)
     server.call("ACL", "SETUSER", "default", permission)
-    (fact,), _attempts = read_health(conn, inspect_queue(conn, MAILS))
+    (fact,), _attempts, _profile = read_health(conn, inspect_queue(conn, MAILS))
     assert fact.startswith(f"the largest field {claim} (")
 
 

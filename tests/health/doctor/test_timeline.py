@@ -157,11 +157,11 @@ def test_steady_completions_rule_out_a_blocked_event_loop(tmp_path):
     assert "lockDuration" not in stalling.do
 
 
-def test_blocked_event_loop_remains_a_possible_cause(tmp_path):
+def test_blocked_event_loop_is_neither_blamed_nor_ruled_out(tmp_path):
     with start_server(tmp_path, *SETTINGS) as server, run_application(server, "blocked-loop"):
         wait_until(lambda: server.call("ZCARD", "bull:mails:failed") >= 1, "a stalled job")
         result = diagnose_target(server)
-    assert "event loop" in get_finding(result, "jobs.stalling").summarize().why
+    assert "is not confirmed" in get_finding(result, "jobs.stalling").summarize().why
     assert "not blocked" not in render_output(result)
 
 

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.facts import ClosedConnection, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
-from sturdis.health.doctor.rules import crashes, timeline
+from sturdis.health.doctor.rules.clients import crashes
+from sturdis.health.doctor.rules.queues import timeline
 from tests.support.examining import SETTINGS, diagnose_target
 from tests.support.live_facts import HEALTHY_SAMPLE, IDLE, WORKER, make_running_server, queue
 from tests.support.queue_samples import add_queue

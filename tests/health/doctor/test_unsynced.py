@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sturdis.health.doctor.facts import DiskSample, ServerActivity
-from sturdis.health.doctor.rules import disk_writes
+from sturdis.health.doctor.rules.redis import disk_writes
 from sturdis.model.commands import DEFAULT_COMMANDS
 from tests.support import healthy_facts as healthy
 from tests.support.examining import advised_commands

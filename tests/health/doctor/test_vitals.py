@@ -12,8 +12,8 @@ from sturdis.health.doctor import run
 from sturdis.health.doctor.facts import ServerLoadSample, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.logs import findings, merging
-from sturdis.health.doctor.rules import trends, vitals
-from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
+from sturdis.health.doctor.rules.queues import long_jobs, vitals
+from sturdis.health.doctor.rules.queues.outcomes import STALLED_ERROR
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.commands import Commands
 from sturdis.model.spec import Spec
@@ -60,11 +60,11 @@ def test_stall_is_found_whichever_error_it_left(error):
 
 
 @pytest.mark.pure
-def test_advises_a_check_and_then_a_longer_lock_if_workers_outlive_a_stall():
+def test_advises_a_check_and_no_change_of_the_lock_if_workers_outlive_a_stall():
     finding = diagnose_stalled_job(LOST_LOCK)
-    assert "Possible causes:\n- a job blocks the event loop" in finding.summarize().why
+    assert "The cause is not confirmed" in finding.why
     assert finding.steps[0].text.startswith("check what the worker was doing")
-    assert "lockDuration" in finding.steps[1].text
+    assert not any("lockDuration" in step.text for step in finding.steps[1:])
     assert "more CPU" not in finding.do
     assert "killed" not in finding.why
 
@@ -194,7 +194,7 @@ def test_postpones_a_restart_if_a_long_job_has_no_comparable_job(name, is_restar
         completed=[SampledJob(str(n), "mail", started=401, finished=400) for n in range(3)],
     )
     (samples,) = queue(replace(HEALTHY_SAMPLE, counts={"active": 1}), history=history)
-    (finding,) = trends.diagnose_long_running_jobs(samples, Commands())
+    (finding,) = long_jobs.diagnose_long_running_jobs(samples, Commands())
     (restart,) = (step for step in finding.steps if step.effect is Effect.STARTS_WORKERS)
     assert restart.is_fallback == is_restart_a_fallback
 
@@ -213,8 +213,8 @@ def test_times_long_jobs_by_their_events_if_the_stalled_check_is_old(event_ages,
         checked=200,
     )
     (samples,) = queue(replace(HEALTHY_SAMPLE, counts={"active": 1}), history=history)
-    long_jobs = trends.diagnose_long_running_jobs(samples, Commands())
-    assert [finding.id for finding in long_jobs] == expected
+    findings = long_jobs.diagnose_long_running_jobs(samples, Commands())
+    assert [finding.id for finding in findings] == expected
 
 
 @pytest.mark.pure

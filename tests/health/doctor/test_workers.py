@@ -103,8 +103,8 @@ def test_explains_why_jobs_wait(tmp_path):
     assert get_affected_queues(report, "workers.none") == ["bull:nobody"]
     assert get_affected_queues(report, "workers.idle") == ["bull:stuck"]
     idle = get_finding(report, "workers.idle")
-    assert "BullMQ 6.3.2" in idle.why
-    assert "Upgrade BullMQ to 6.3.3" in idle.do
+    assert "BullMQ 6.3.2 has a known bug" in idle.seen
+    assert "It is fixed in 6.3.3" in idle.seen
     assert get_affected_queues(report, "queue.paused") == ["bull:paused"]
     assert get_affected_queues(report, "jobs.failing") == ["bull:failing"]
     assert re.search(r"(\d+) of the last \1 jobs failed", get_finding(report, "jobs.failing").seen)

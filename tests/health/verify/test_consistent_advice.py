@@ -6,7 +6,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.doctor.rules.server import diagnose_facts, diagnose_running
+from sturdis.health.doctor.rules.redis.server import diagnose_facts, diagnose_running
 from sturdis.health.verify import checks
 from sturdis.model.bullmq.queues import MemoryShare
 from sturdis.model.facts import SettingChanges

@@ -6,7 +6,7 @@ from itertools import cycle
 import pytest
 from msgspec.structs import replace
 
-from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
+from sturdis.health.doctor.rules.queues.outcomes import STALLED_ERROR
 from sturdis.health.watch.outcomes import OUTCOME_FAILED_JOBS_REMAIN, OUTCOME_IN_BACKOFF
 from sturdis.health.watch.stats.event_counts import MAX_EXTRA_JOBS
 from sturdis.model.bullmq.events import Event

@@ -15,7 +15,7 @@ from sturdis.health.doctor.facts import (
     ServerActivity,
 )
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
-from sturdis.health.doctor.rules.integrity import diagnose_with_causes
+from sturdis.health.doctor.rules.queues.integrity import diagnose_with_causes
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.tracking import update_tracked_findings
 from sturdis.health.watch.rounds import CheckRound

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import asdict, replace
 
 from sturdis import errors
+from sturdis.cli.doctor.profiles import profile_to_dict
 from sturdis.cli.doctor.report import format_logs_hint, format_report, get_unavailable_check_ids
 from sturdis.cli.shared.ignore import IgnoreSubject
 from sturdis.cli.shared.output import Output
@@ -114,4 +115,5 @@ def _queue_to_dict(state: QueueTableRow) -> dict[str, object]:
         "workers": state.workers,
         "paused": state.is_paused,
         "checked": state.checked,
+        "profile": profile_to_dict(state.profile),
     }

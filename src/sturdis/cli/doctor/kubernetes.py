@@ -11,7 +11,7 @@ from sturdis.errors import OK, UsageError
 
 if TYPE_CHECKING:
     from sturdis.health.doctor.fixes.run import MovedPod
-    from sturdis.health.doctor.rules.nodes import NodeOffPlan
+    from sturdis.health.doctor.rules.kubernetes.nodes import NodeOffPlan
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 

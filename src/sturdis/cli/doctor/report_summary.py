@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
+from sturdis.cli.doctor.profiles import format_profiles
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.terminal import colorize
 from sturdis.health.doctor import problems
@@ -244,11 +245,11 @@ class ReportSummary:
         if ignored := len(result.accepted) + len(result.accepted_unseen):
             parts.append(f"{ignored:,} ignored")
         if not self.problems and parts[1:]:
-            # "No problems" would be misleading if something needs attention.
-            verdict = (
-                "the check is incomplete" if result.is_incomplete else "no current problems found"
-            )
-            parts[:1] = [] if attention or server_concerns else [verdict]
+            # "No problems" would contradict the exit code, or hide what needs attention.
+            if result.is_incomplete:
+                parts[0] = "the check is incomplete"
+            elif attention or server_concerns or result.exit_status:
+                del parts[0]
         target = result.target
         coverage = result.coverage
         if coverage is not None and coverage.nodes > 1:
@@ -284,12 +285,12 @@ class ReportSummary:
                 healthy_count, "other queue" if row_count or partial_count else "queue"
             )
             remarks.append(f"No problem was found in {queues}")
+        profiles = {self.name(str(state.queue)): state.profile for state in states[:row_count]}
         if not remarks:
-            return table
+            return screen.join_sections(table, format_profiles(profiles))
         purpose = f"{'. '.join(remarks)}. To list all queues, run:"
-        return screen.join_lines(
-            table, screen.format_suggestion(purpose, self.result.commands.sturdis("queues"))
-        )
+        suggestion = screen.format_suggestion(purpose, self.result.commands.sturdis("queues"))
+        return screen.join_sections(screen.join_lines(table, suggestion), format_profiles(profiles))
 
     def _format_row(self, state: QueueTableRow) -> list[str]:
         queue_name = str(state.queue)

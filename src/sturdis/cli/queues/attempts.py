@@ -2,7 +2,7 @@
 
 from sturdis.cli.shared import screen
 from sturdis.health.doctor.attempts import AttemptOutcome, AttemptSummary
-from sturdis.health.doctor.rules.worker_time import OUTCOME_LABELS, describe_costliest_error
+from sturdis.health.doctor.rules.queues.worker_time import OUTCOME_LABELS, describe_costliest_error
 from sturdis.text.units import capitalize, format_duration, format_precise_duration
 
 

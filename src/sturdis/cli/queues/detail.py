@@ -9,13 +9,15 @@ from msgspec.structs import asdict
 from sturdis.access.bullmq.failed import MAX_JOBS
 from sturdis.access.bullmq.job_sizes import measure_jobs
 from sturdis.access.redis.client import RedisConnection, RefusedError
+from sturdis.cli.doctor.profiles import format_profile
 from sturdis.cli.queues.attempts import format_attempts
 from sturdis.cli.shared import screen
 from sturdis.health.doctor.attempts import AttemptSummary, summarize_attempts
 from sturdis.health.doctor.facts import QueueSample, QueueSamples
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.outcomes import add_sizes_and_schedulers
-from sturdis.health.doctor.rules.vitals import iter_queue_facts
+from sturdis.health.doctor.profile import QueueProfile
+from sturdis.health.doctor.rules.queues.vitals import iter_queue_facts
 from sturdis.model.bullmq.failures import (
     FailureGroup,
     describe_omitted_groups,
@@ -30,8 +32,8 @@ from sturdis.text.units import capitalize, format_duration, make_printable, plur
 
 def read_health(
     conn: RedisConnection, detail: QueueDetail
-) -> tuple[list[str], AttemptSummary | None]:
-    """Return a queue's facts, including the normal ones that `doctor` omits, and its attempts."""
+) -> tuple[list[str], AttemptSummary | None, QueueProfile]:
+    """Return a queue's facts, with the normal ones that `doctor` omits, attempts and profile."""
     sample = QueueSample(**asdict(detail.snapshot))
     facts = []
     history = None
@@ -41,7 +43,8 @@ def read_health(
         samples = QueueSamples(sample, sample, history=history, is_examined=False, sizes=sizes)
         samples = add_sizes_and_schedulers(conn, samples)
         facts = [fact for fact, _is_unusual in iter_queue_facts(samples)]
-    return facts, summarize_attempts(history) if history else None
+    profile = QueueSamples(sample, sample, history=history).profile
+    return facts, summarize_attempts(history) if history else None, profile
 
 
 def format_queue(
@@ -49,10 +52,12 @@ def format_queue(
     commands: Commands = DEFAULT_COMMANDS,
     facts: Sequence[str] = (),
     attempts: AttemptSummary | None = None,
+    profile: QueueProfile | None = None,
 ) -> str:
     """Return a queue's details as text."""
     return screen.join_sections(
         _format_summary(found, facts),
+        format_profile(profile) if profile else "",
         format_attempts(attempts),
         *_format_failures(found, commands),
         _format_slowest_jobs(found),

@@ -157,6 +157,7 @@ def show(
     For a queue, shows its job counts, recent failures, slowest jobs, workers and schedulers. With
     a job ID, shows that job's data, options, attempts, error, logs, parent and children.
     """
+    from sturdis.cli.doctor.profiles import profile_to_dict
     from sturdis.cli.queues import detail as queue_detail
     from sturdis.cli.queues import job as queue_job
     from sturdis.cli.queues.attempts import attempts_to_dict
@@ -176,12 +177,13 @@ def show(
                 output.text(queue_job.format_job(job_info))
             return
         queue_info = detail.inspect_queue(conn, queues.parse_queue_name(queue))
-        facts, attempts = queue_detail.read_health(conn, queue_info)
+        facts, attempts, profile = queue_detail.read_health(conn, queue_info)
     if output.json:
         health = {"facts": facts, "attempts": attempts_to_dict(attempts)}
+        health["profile"] = profile_to_dict(profile)
         output.print_json(queue_detail.queue_to_dict(queue_info, commands) | health)
     else:
-        output.text(queue_detail.format_queue(queue_info, commands, facts, attempts))
+        output.text(queue_detail.format_queue(queue_info, commands, facts, attempts, profile))
 
 
 def _print_live_tables(

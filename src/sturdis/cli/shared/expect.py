@@ -27,7 +27,8 @@ expect_option = click.option(
     multiple=True,
     metavar="QUEUE:KEY=VALUE",
     callback=_validate,
-    help="Set a per-queue rule: maxWait, workers, failures, runsEvery, polling or drained. "
+    help="Set a per-queue rule: maxWait, workers, failures, runsEvery, polling, drained or "
+    "failedResult. "
     "Can be repeated.",
 )
 

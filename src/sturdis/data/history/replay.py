@@ -1,7 +1,7 @@
 """Runs past jobs again, at most once each.
 
-Each batch is recorded in the backup before it is sent, which covers a crash and a flush. Each job is
-also marked in Redis, which covers a concurrent run.
+Each batch is recorded in the backup before it is sent, which covers a crash and a flush. Each job
+is also marked in Redis, which covers a concurrent run.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

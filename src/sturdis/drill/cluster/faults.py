@@ -21,7 +21,7 @@ from sturdis.drill.scenario import Measurements
 from sturdis.drill.stage import DRILL_QUEUES
 from sturdis.drill.undo import RemoveTaint, SetPodConfiguration
 from sturdis.errors import DrillError
-from sturdis.health.doctor.rules import nodes
+from sturdis.health.doctor.rules.kubernetes import nodes
 from sturdis.model.manifests import NODE, POD, Manifest, Ref
 from sturdis.model.servers import REDIS_PORT
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.health.doctor.logs.kinds import Remedy
-from sturdis.model.bullmq import n8n
+from sturdis.model.bullmq.applications import N8N
 from sturdis.model.causes import order_fixes
 from sturdis.model.steps import Steps, StepsLike, collect_steps
 
@@ -149,7 +149,7 @@ class ClientLibrary(NamedTuple):
 def detect_library(queue: QueueSamples, activity: ServerActivity | None) -> ClientLibrary:
     """Detect the workers' client library, or the producers' if no worker is connected."""
     if queue.after.is_bull:
-        return ClientLibrary("bull", may_be_n8n=queue.queue.name == n8n.QUEUE_NAME)
+        return ClientLibrary("bull", may_be_n8n=N8N.may_own(queue.queue))
     if activity is None:
         return ClientLibrary()
     workers = activity.get_workers(queue.queue)

@@ -11,6 +11,7 @@ from sturdis import errors
 from sturdis.data.archive.status.overview import BackupOverview
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.notes import Note
+from sturdis.health.doctor.profile import QueueProfile
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.problems import QueueProblem
@@ -146,7 +147,7 @@ class Diagnosis(Struct, frozen=True):
         **parts: Unpack[ExplanationParts],
     ) -> "Diagnosis":
         """Create a finding from its title and the parts of its explanation."""
-        explanation = Explanation().revise(**parts)
+        explanation = Explanation().revise(**parts).link_known_causes(id)
         return cls(
             id=id,
             severity=severity,
@@ -185,6 +186,7 @@ class Diagnosis(Struct, frozen=True):
 
     def with_explanation(self, explanation: Explanation) -> "Diagnosis":
         """Return a copy with another explanation."""
+        explanation = explanation.link_known_causes(self.id)
         return replace(
             self,
             seen=explanation.seen,
@@ -227,7 +229,7 @@ class Diagnosis(Struct, frozen=True):
     @property
     def has_uncertain_cause(self) -> bool:
         """Whether the evidence is insufficient to identify a likely cause."""
-        return bool(self.explanation.get_causes(Likelihood.POSSIBLE))
+        return bool(self.explanation.get_causes(Likelihood.POSSIBLE, Likelihood.UNCONFIRMED))
 
     def summarize(self) -> "Diagnosis":
         """Return a copy without the less likely causes and their fixes, if it has any."""
@@ -294,6 +296,7 @@ class QueueTableRow(Struct, frozen=True):
     """IDs of the sampled jobs that have stalled or lost their lock, to compare with a log."""
     stuck_parents: tuple[QueueProblem, ...] = ()
     """The problems behind `flows.stuck`, whose examples are the IDs of parents."""
+    profile: QueueProfile = QueueProfile()
 
 
 class Concern(Struct, frozen=True):
@@ -450,15 +453,18 @@ class Diagnoses(Struct, frozen=True):
 def rank_diagnoses(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
     """Deduplicate and sort diagnoses.
 
-    Current problems come first, then risks, then past errors, each ordered by severity.
+    Current problems come first, then risks, then past errors, each ordered by severity. A problem
+    without a confirmed cause follows the others of its severity, and any serious error in the log.
     """
 
-    def rank(diagnosis: Diagnosis) -> tuple[bool, bool, int]:
-        return (
-            not diagnosis.is_active_problem,
-            diagnosis.is_over,
-            SEVERITY_ORDER.index(diagnosis.severity),
-        )
+    def rank(diagnosis: Diagnosis) -> tuple[bool, bool, float]:
+        is_current = diagnosis.is_active_problem
+        level: float = SEVERITY_ORDER.index(diagnosis.severity)
+        if is_current and diagnosis.explanation.get_causes(Likelihood.UNCONFIRMED):
+            level += 0.5
+        elif is_current and diagnosis.id.startswith("logs.") and level == 1:
+            level = 0.25
+        return not is_current, diagnosis.is_over, level
 
     return tuple(sorted(dict.fromkeys(found), key=rank))
 

@@ -12,7 +12,7 @@ from sturdis.data.archive.advice import build_list_losses_command
 from sturdis.data.archive.status.interface import BackupStatus
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import restarts
+from sturdis.health.doctor.rules.redis import restarts
 from sturdis.model import replies
 from sturdis.model.closed_losses import RESTART_KINDS, ClosedLoss, describe_closed_losses
 from sturdis.model.precautions import RESTORE_FIRST_PRECAUTION

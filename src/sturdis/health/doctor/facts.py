@@ -10,10 +10,13 @@ from msgspec import Struct
 
 from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.health.doctor.attempts import get_longest_attempt
+from sturdis.health.doctor.compare import Traits
 from sturdis.health.doctor.duplicate_jobs import BacklogContents, DuplicateJobs
-from sturdis.health.doctor.history import RecentQueueHistory
+from sturdis.health.doctor.history import PubSubOutcomes, RecentQueueHistory
+from sturdis.health.doctor.profile import QueueProfile, QueueReading, build_profile
 from sturdis.health.doctor.replica_sample import ReplicaSample
 from sturdis.model import replies
+from sturdis.model.bullmq.applications import FailedResults
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.expectations import QueueExpectation
 from sturdis.model.bullmq.failures import FailedJob, FailureGroup
@@ -142,6 +145,9 @@ RECENT_WORK_SECONDS = 600
 MIN_BACKLOG_JOBS = 20
 """Minimum number of waiting jobs that can count as a backlog."""
 
+MAX_BURST_SECONDS = 60
+"""Wait time below which a backlog may just be a harmless burst."""
+
 
 class StuckQueueTimes(Struct, frozen=True):
     """Ages and TTLs, in seconds, that help explain why a queue's jobs are not being fetched."""
@@ -158,33 +164,11 @@ class StuckQueueTimes(Struct, frozen=True):
     """TTL of the `limiter` key, infinity if it never expires, or None if it is missing."""
 
 
-class FailureStats(Struct, frozen=True):
-    """Statistics for jobs that failed after exhausting their attempts."""
-
-    failed: int
-    finished: int
-    """Denominator for the failure rate: recently finished jobs, or all jobs ever added."""
-    last: float
-    """Seconds since the most recent failure."""
-    reason: str = ""
-    """The most recent failure's error, or an empty string if it was not read."""
-
-
-class PubSubOutcomes(Struct, frozen=True):
-    """Job outcomes that a Bull queue published while `doctor` was subscribed."""
-
-    seconds: float
-    completed: int
-    failures: Sequence[FailedJob]
-
-
-class QueueSamples(Struct, frozen=True):
+class QueueSamples(Struct, frozen=True, dict=True):
     """Two queue samples taken seconds apart, plus all other data collected for the queue."""
 
     before: QueueSample
     after: QueueSample
-    failures: FailureStats | None = None
-    """The failure rate, or None if too few failed jobs are retained to compute it."""
     standstill: StuckQueueTimes = StuckQueueTimes()
     """Stuck queue timings. Only collected if no waiting job was fetched or active jobs lack locks.
     """
@@ -213,6 +197,28 @@ class QueueSamples(Struct, frozen=True):
     sizes: JobSizes | None = None
     """Field sizes from a larger sample than `largest`, or None if they were not measured."""
     backlog: BacklogContents | None = None
+    long_history: RecentQueueHistory | None = None
+    """More events and jobs, which are read for only a few queues."""
+    traits: Mapping[str, Traits] = {}
+    """The traits of some jobs in `long_history`."""
+
+    @cached_property
+    def profile(self) -> QueueProfile:
+        """The queue's outcomes, rates and times."""
+        samples = (self.before, self.after, self.seconds, self.published, self.failed_results)
+        profile = build_profile(QueueReading(self.best_history, *samples))
+        is_unread = self.history is None and any(self.after.counts.values())
+        return QueueProfile(flow=profile.flow) if is_unread and not profile.outcomes else profile
+
+    @cached_property
+    def failed_results(self) -> FailedResults:
+        """The results with which a completed job counts as failed."""
+        return FailedResults.for_queue(self.queue, self.expected.failed_results)
+
+    @property
+    def best_history(self) -> RecentQueueHistory:
+        """The longest history that was read, or an empty one."""
+        return self.long_history or self.history or RecentQueueHistory()
 
     @property
     def queue(self) -> Queue:
@@ -438,6 +444,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
     replicas: Sequence[ReplicaSample] = ()
     congested_clients: Sequence[ClientConnection] = ()
     """Connections that had commands waiting behind a blocking read at some time in the sample."""
+    host_addresses: Sequence[str] = ()
+    """The addresses of the server's host name, within one address family."""
 
     @property
     def visible_queues(self) -> Sequence[QueueSamples]:

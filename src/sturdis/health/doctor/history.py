@@ -31,8 +31,8 @@ class HistoryEvent(Struct, frozen=True):
     job: str = ""
     detail: str = ""
     """The failure reason, deduplication ID or previous job state, depending on the event type."""
-    returns_error: bool = False
-    """Whether a completed job's result looks like an error, e.g. `{"success": false}`."""
+    result: bytes = b""
+    """The start of a completed job's result."""
     name: str = ""
     """The job name. Only set for `added` events."""
     signature: str = ""
@@ -88,6 +88,11 @@ class SampledJob(Struct, frozen=True):
         return self.error.startswith(LOCK_ERROR_PREFIXES)
 
     @property
+    def awaits_retry(self) -> bool:
+        """Whether an attempt has failed, and the job has not finished."""
+        return bool(self.error and self.attempts and self.finished is None)
+
+    @property
     def wait_seconds(self) -> float:
         """Upper bound on how long a waiting job has been ready to run, in seconds."""
         ready = (self.added or 0) - self.delay
@@ -110,6 +115,15 @@ class CompletedAttempt(Struct, frozen=True):
     age: float
     """Seconds since the job completed."""
     seconds: float
+
+
+class PubSubOutcomes(Struct, frozen=True):
+    """Job outcomes that a Bull queue published while `doctor` was subscribed."""
+
+    seconds: float
+    results: Sequence[bytes]
+    """The start of each completed job's result."""
+    failures: Sequence[FailedJob]
 
 
 class QueueLimits(Struct, frozen=True):
@@ -148,7 +162,7 @@ class RecentQueueHistory(Struct, frozen=True):
     waiting: Sequence[SampledJob] = ()
     """Sampled waiting jobs, in processing order."""
     prioritized: Sequence[SampledJob] = ()
-    """The jobs with the highest and the lowest priority."""
+    """The jobs that are first and last in the order of their priorities."""
     delayed: Sequence[SampledJob] = ()
     """The delayed jobs with the earliest and latest due times."""
     completed: Sequence[SampledJob] = ()
@@ -173,6 +187,8 @@ class RecentQueueHistory(Struct, frozen=True):
     """The full event stream. Only read if jobs have stalled and `events` is incomplete."""
     requeued: Sequence[SampledJob] = ()
     """Jobs that returned to the queue in `events`. Their hashes show whether they had failed."""
+    waiting_ages: Sequence[float] = ()
+    """The ages of jobs from all over the wait list. Only read for a long history without events."""
 
     def time_ms(self, event: HistoryEvent) -> int:
         """Return an event's Unix time in milliseconds, which is stable across reads."""
@@ -186,6 +202,19 @@ class RecentQueueHistory(Struct, frozen=True):
     def pending(self) -> Sequence[SampledJob]:
         """The sampled jobs that have not finished."""
         return (*self.active, *self.waiting, *self.prioritized, *self.delayed)
+
+    @property
+    def waits(self) -> dict[str, float]:
+        """The seconds for which each sampled waiting job has been ready to run."""
+        # A job that was retried, promoted or unblocked by its children has waited since that event.
+        ages = {event.job: event.age for event in self.filter_events("waiting") if event.detail}
+        jobs = (*self.waiting, *self.prioritized)
+        return {job.id: ages.get(job.id, job.wait_seconds) for job in jobs}
+
+    @property
+    def latest_delayed(self) -> Sequence[SampledJob]:
+        """The later half of the sampled delayed jobs."""
+        return self.delayed[len(self.delayed) // 2 :]
 
     @property
     def overdue_seconds(self) -> float:

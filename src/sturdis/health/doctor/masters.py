@@ -14,7 +14,7 @@ from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.observe.routine import DoctorSession
-from sturdis.health.doctor.rules.server import InspectedServer
+from sturdis.health.doctor.rules.redis.server import InspectedServer
 from sturdis.health.verify.masters import (
     CLUSTER_WIDE_CHECK_IDS,
     add_cluster_facts,

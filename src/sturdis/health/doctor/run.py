@@ -26,21 +26,13 @@ from sturdis.health.doctor.facts import NOT_SAMPLED, DeploymentFacts, ServerActi
 from sturdis.health.doctor.observe import files as observe_files
 from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.observe.routine import DoctorSession
-from sturdis.health.doctor.rules import (
-    companions,
-    disk_writes,
-    jobs,
-    network_policy,
-    nodes,
-    queue_rules,
-    restarts,
-    timeline,
-    vitals,
-)
-from sturdis.health.doctor.rules import pod as doctor_pod
-from sturdis.health.doctor.rules import server as doctor_server
-from sturdis.health.doctor.rules.data import DataFiles
-from sturdis.health.doctor.rules.server import InspectedServer
+from sturdis.health.doctor.rules.kubernetes import companions, network_policy, nodes
+from sturdis.health.doctor.rules.kubernetes import pod as doctor_pod
+from sturdis.health.doctor.rules.queues import jobs, queue_rules, timeline, vitals
+from sturdis.health.doctor.rules.redis import disk_writes, restarts
+from sturdis.health.doctor.rules.redis import server as doctor_server
+from sturdis.health.doctor.rules.redis.data import DataFiles
+from sturdis.health.doctor.rules.redis.server import InspectedServer
 from sturdis.health.verify import checks
 from sturdis.health.verify.masters import merge_reports
 from sturdis.model import ignore as ignoring

@@ -3,8 +3,8 @@
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import OUTAGE_CODES, TargetError
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, rank_diagnoses
-from sturdis.health.doctor.rules import client_errors
-from sturdis.health.doctor.rules.server import diagnose_check, diagnose_quota
+from sturdis.health.doctor.rules.clients import client_errors
+from sturdis.health.doctor.rules.redis.server import diagnose_check, diagnose_quota
 from sturdis.health.verify.checks import CHECKS
 from sturdis.health.verify.nearly_full import SKIPPED_LOW_MEMORY, check_info
 from sturdis.model.facts import Unavailable, failed_search_coverage

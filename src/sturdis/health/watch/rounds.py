@@ -14,7 +14,7 @@ from sturdis.data.archive.faults import UNREADABLE_FAULT_CODES
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, format_loss_subject
 from sturdis.health.doctor.facts import ClientConnection, KeyCheck, QueueSamples, ServerActivity
-from sturdis.health.doctor.rules.client_errors import WRITE_BLOCKING_IDS
+from sturdis.health.doctor.rules.clients.client_errors import WRITE_BLOCKING_IDS
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity
 from sturdis.model.closed_losses import ClosedLoss
 from sturdis.model.facts import Unavailable

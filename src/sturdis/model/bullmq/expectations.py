@@ -12,7 +12,7 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.ignore import IgnoreRule
 from sturdis.text.units import make_printable, parse_duration
 
-RULE_KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained", "polling")
+RULE_KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained", "polling", "failedResult")
 
 RULE_CHOICES = {
     "workers": ("none", "on-demand"),
@@ -44,6 +44,8 @@ class QueueExpectation(Struct, frozen=True):
     """Maximum interval between job completions, keyed by job name or `ANY_NAME`."""
     is_drained_on_purpose: bool = False
     is_polling_on_purpose: bool = False
+    failed_results: Sequence[str] = ()
+    """A completed job counts as failed if its result contains one of these texts."""
 
     @property
     def allowed_wait(self) -> float | None:
@@ -83,6 +85,8 @@ class QueueRule(Struct, frozen=True):
                 return replace(expected, is_drained_on_purpose=True)
             case "polling":
                 return replace(expected, is_polling_on_purpose=True)
+            case "failedResult":
+                return replace(expected, failed_results=(*expected.failed_results, self.value))
         return expected
 
 
@@ -139,7 +143,7 @@ def _parse_rule(text: str) -> QueueRule:
     if key in RULE_CHOICES:
         if value not in RULE_CHOICES[key]:
             raise ValueError(f"{key} must be {' or '.join(RULE_CHOICES[key])}")
-    elif key in RULE_KEYS and not parse_duration(value):
+    elif key in ("maxWait", "runsEvery") and not parse_duration(value):
         raise ValueError(f"{key} must be greater than 0")
     return QueueRule(parts["queue"], key, value, parts["name"])
 

@@ -101,7 +101,7 @@ def test_causes_name_only_declared_facts_and_options():
     assert facts - {f"logs.{name}" for name in table} == evidence.FACT_DESCRIPTIONS.keys()
     used = {name for remedy in (*causes, *table.values()) for name in remedy.options}
     rules = "".join(
-        path.read_text() for path in (ROOT / "src/sturdis/health/doctor/rules").glob("*.py")
+        path.read_text() for path in (ROOT / "src/sturdis/health/doctor/rules").rglob("*.py")
     )
     used |= set(re.findall(r"""\.format_option_advice\(["'](\w+)""", rules))
     assert used == clients.load_client_options().keys()

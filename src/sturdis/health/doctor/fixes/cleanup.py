@@ -10,7 +10,7 @@ from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.search import Progress
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.outline import PlanSummary
-from sturdis.health.doctor.rules import memory
+from sturdis.health.doctor.rules.redis import memory
 from sturdis.health.verify.masters import sum_coverage
 from sturdis.model.address import Address
 from sturdis.model.bullmq import queues

@@ -12,7 +12,7 @@ from sturdis.access.redis import rewrite as redis_rewrite
 from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import TargetError
 from sturdis.health.doctor.outline import PlanSummary
-from sturdis.health.doctor.rules import disk_writes
+from sturdis.health.doctor.rules.redis import disk_writes
 from sturdis.health.verify import own_keys
 from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
 from sturdis.model import replies, servers, slots

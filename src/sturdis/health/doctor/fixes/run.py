@@ -13,8 +13,8 @@ from sturdis.access.kubernetes.progress import RolloutProgress
 from sturdis.access.kubernetes.rbac import Permission
 from sturdis.health.doctor import masters
 from sturdis.health.doctor.fixes.heal import HealPlan, HealResult, HealTarget, heal_server
-from sturdis.health.doctor.rules import nodes
-from sturdis.health.doctor.rules.nodes import NodeOffPlan
+from sturdis.health.doctor.rules.kubernetes import nodes
+from sturdis.health.doctor.rules.kubernetes.nodes import NodeOffPlan
 from sturdis.model.manifests import NODE
 from sturdis.model.render import metadata
 from sturdis.model.spec import Spec

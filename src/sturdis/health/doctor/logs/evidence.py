@@ -89,7 +89,12 @@ def collect_facts(
 
 
 def assess_error(
-    kind: LogErrorKind, facts: Collection[str], library: ClientLibrary, then: StepsLike = None
+    kind: LogErrorKind,
+    facts: Collection[str],
+    library: ClientLibrary,
+    then: StepsLike = None,
+    *,
+    is_logged: bool = True,
 ) -> Assessment:
     """Test an error's causes against the facts. The steps may contain the table's placeholders."""
     causes = kind.causes
@@ -108,7 +113,7 @@ def assess_error(
         )
         for cause in causes
     )
-    return assess_causes(candidates, facts, observation, then)
+    return assess_causes(candidates, facts, observation, then, lists_unconfirmed=is_logged)
 
 
 def describe_deciding_facts(kind: LogErrorKind, assessment: Assessment) -> list[str]:

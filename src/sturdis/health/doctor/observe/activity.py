@@ -11,12 +11,12 @@ from sturdis.access.local import clock
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.facts import ClientConnection, ClosedConnection, Reconnect, SlowCommand
-from sturdis.health.doctor.rules.connections import (
+from sturdis.health.doctor.rules.clients.connections import (
     MAX_BLOCKING_READ_SECONDS,
     find_reopened_readers,
     is_in_first_read,
 )
-from sturdis.health.doctor.rules.shared_connections import is_congested
+from sturdis.health.doctor.rules.clients.shared_connections import is_congested
 from sturdis.model.bullmq.operations import identify_operation
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import CLIENT_NAME, Reply, as_int, as_text, decode_strings, get_int_field

@@ -25,8 +25,8 @@ from sturdis.health.doctor.facts import (
 from sturdis.health.doctor.observe import reachability
 from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.observe.routine import DoctorSession
-from sturdis.health.doctor.rules import companions, network_policy, nodes
-from sturdis.health.doctor.rules.nodes import OUT_OF_SERVICE_TAINT, RequestedNode
+from sturdis.health.doctor.rules.kubernetes import companions, network_policy, nodes
+from sturdis.health.doctor.rules.kubernetes.nodes import OUT_OF_SERVICE_TAINT, RequestedNode
 from sturdis.health.verify.cluster_target import ClusterTarget
 from sturdis.model.facts import ServerFacts, Unavailable
 from sturdis.model.manifests import (

@@ -17,8 +17,8 @@ from sturdis.access.local import aof_guard, clock, data_folder, files
 from sturdis.access.local.data_folder import AOF_FOLDER, is_system_file
 from sturdis.access.local.folder_scan import inspect_folder
 from sturdis.errors import DataError
-from sturdis.health.doctor.rules import data
-from sturdis.health.doctor.rules.data import AofLoadProblem, DataFiles, is_damaged
+from sturdis.health.doctor.rules.redis import data
+from sturdis.health.doctor.rules.redis.data import AofLoadProblem, DataFiles, is_damaged
 from sturdis.model import servers
 from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.aof import scan as scans

@@ -1,7 +1,6 @@
 """Reads recent queue history: the newest events and a sample of jobs in each state."""
 
 import math
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, islice
@@ -25,6 +24,7 @@ from sturdis.health.doctor.history import (
     is_scheduled,
 )
 from sturdis.model.bullmq import events as bullmq_events
+from sturdis.model.bullmq.applications import MAX_RESULT_BYTES
 from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.keys import is_marker
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue, QueueSnapshot
@@ -76,11 +76,6 @@ JOB_FIELDS = (
 )  # fmt: skip
 """Job hash fields to read. BullMQ 5 shortened the names of the two counters."""
 
-ERROR_RESULT_PATTERN = re.compile(
-    rb'\{"(?:(?:success|ok)":false|status":"(?:error|failed)"|error":(?:\{|"[^"]))'
-)
-"""Matches the start of a job return value that indicates a failure."""
-
 BUILT_IN_BACKOFFS = ("fixed", "exponential")
 
 PTTL_KEY_MISSING = -2
@@ -130,6 +125,14 @@ def read_histories(
     # One large job must not hide the other queues.
     map_interleaved(conn, read_batch, ([snapshot] for snapshot in chain(*oversized)))
     return histories
+
+
+def read_long_history(
+    conn: RedisConnection, snapshot: QueueSnapshot, max_jobs: int
+) -> RecentQueueHistory | None:
+    """Read all of a queue's events, and up to `max_jobs` from each state."""
+    histories = _read_batch(conn, [snapshot], DEFAULT_STREAM_LENGTH, max_jobs, repeats=False)
+    return dict(histories).get(snapshot.queue)
 
 
 def read_all_events(
@@ -189,7 +192,8 @@ def _read_batch(
         return history
 
     base_histories = map_interleaved(conn, build_history, zip(snapshots, replies, strict=True))
-    max_requeued = max_jobs if repeats or is_billed_per_command(conn.address) else max_events
+    max_requeued = max_jobs if repeats or is_billed_per_command(conn.address) else MAX_EVENTS
+    max_requeued = min(max_requeued, max_events)
     ids = [
         _collect_job_ids(reply, history, max_requeued)
         for reply, history in zip(replies, base_histories, strict=True)
@@ -223,12 +227,12 @@ def _read_batch(
 
 
 def _build_queue_commands(queue: Queue, jobs: int) -> dict[str, Command]:
-    key = queue.key
+    key, ends = queue.key, jobs // 2 if jobs > MAX_JOBS else 1
     return {
         "active": ("LRANGE", key("active"), -jobs, -1),
         "waiting": ("LRANGE", key("wait"), -jobs, -1),
-        "highest": ("ZRANGE", key("prioritized"), 0, 0),
-        "lowest": ("ZRANGE", key("prioritized"), -1, -1),
+        "highest": ("ZRANGE", key("prioritized"), 0, ends - 1),
+        "lowest": ("ZRANGE", key("prioritized"), -ends, -1),
         "earliest": ("ZRANGE", key("delayed"), 0, jobs // 2 - 1, "WITHSCORES"),
         "latest": ("ZRANGE", key("delayed"), -(jobs // 2), -1, "WITHSCORES"),
         "completed": ("ZREVRANGE", key("completed"), 0, jobs - 1),
@@ -273,7 +277,7 @@ def _parse_event(entry: bullmq_events.Event, now_ms: int) -> HistoryEvent:
         _intern(entry.kind),
         as_text(entry.job or b""),
         _intern(format_error_line(detail) if is_failure else truncate(detail)),
-        returns_error=ERROR_RESULT_PATTERN.match(fields.get(b"returnvalue", b"")) is not None,
+        result=fields.get(b"returnvalue", b"")[:MAX_RESULT_BYTES],
         name=_intern(as_text(fields.get(b"name", b""))),
         signature=_intern(signature_id(detail)) if is_failure else "",
     )

@@ -10,7 +10,7 @@ from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.errors import TargetError
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.doctor.rules.memory import MIN_CLEANUP_BYTES, MIN_RETENTION_ADVICE_BYTES
+from sturdis.health.doctor.rules.redis.memory import MIN_CLEANUP_BYTES, MIN_RETENTION_ADVICE_BYTES
 from sturdis.health.verify.checks.memory import MEMORY_WARN_PERCENT
 from sturdis.model.bullmq.job_sizes import JobSizes
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot

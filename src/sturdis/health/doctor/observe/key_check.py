@@ -52,11 +52,9 @@ def check_sample(
     is_small = found.coverage.keys <= MAX_SMALL_SERVER_KEYS
     budget = SMALL_SERVER_CHECK_BUDGET if is_small else DEFAULT_CHECK_BUDGET
     if routine and routine.repeats:
-        budget = (
-            replace(WATCH_CHECK_BUDGET, keys=DEFAULT_CHECK_BUDGET.keys)
-            if is_small
-            else WATCH_CHECK_BUDGET
-        )
+        keys = (DEFAULT_CHECK_BUDGET if is_small else WATCH_CHECK_BUDGET).keys
+        seconds = routine.key_check_seconds or WATCH_CHECK_BUDGET.seconds
+        budget = replace(WATCH_CHECK_BUDGET, keys=keys, seconds=seconds)
     if routine and (routine.checks_all_keys or (names and not routine.repeats)):
         budget = FULL_CHECK_BUDGET
     if providers.is_billed_per_command(conn.address):

@@ -25,12 +25,14 @@ from sturdis.access.redis.interleaving import map_interleaved, read_both
 from sturdis.access.redis.work_clock import get_work_time
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.doctor import duplicate_jobs
-from sturdis.health.doctor.facts import PubSubOutcomes, QueueSamples
-from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
+from sturdis.health.doctor.facts import QueueSamples
+from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS, PubSubOutcomes, RecentQueueHistory
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.backlog import add_backlog_contents
-from sturdis.health.doctor.rules.outcomes import PUBLISHED_STALL_ERROR, STALLED_ERROR
+from sturdis.health.doctor.observe.details import add_details
+from sturdis.health.doctor.rules.queues.outcomes import PUBLISHED_STALL_ERROR, STALLED_ERROR
 from sturdis.model import providers
+from sturdis.model.bullmq.applications import MAX_RESULT_BYTES
 from sturdis.model.bullmq.failures import FailedJob, build_failed_job, group_failures
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import as_byte_strings, as_int, as_text
@@ -90,14 +92,14 @@ class BullEventListener(AbstractContextManager["BullEventListener"]):
         """Return the completions and failures received so far, for each subscribed queue."""
         if not (self._subscription and self._queues):
             return {}
-        completed: Counter[Queue] = Counter()
+        results: dict[Queue, list[bytes]] = {queue: [] for queue in self._queues}
         failures: dict[Queue, dict[str, FailedJob]] = {queue: {} for queue in self._queues}
         try:
             for queue, event in self._subscription.receive():
                 job = as_text(event.job or b"")
                 # After `job.retry()`, only the job's last outcome counts.
                 if event.kind == "completed":
-                    completed[queue] += 1
+                    results[queue].append(event.detail[:MAX_RESULT_BYTES])
                     failures[queue].pop(job, None)
                 elif event.kind == "failed":
                     error = (
@@ -110,7 +112,7 @@ class BullEventListener(AbstractContextManager["BullEventListener"]):
             return {}
         seconds = time.monotonic() - self._started_at
         return {
-            queue: PubSubOutcomes(seconds, completed[queue], [*jobs.values()])
+            queue: PubSubOutcomes(seconds, results[queue], [*jobs.values()])
             for queue, jobs in failures.items()
         }
 
@@ -135,7 +137,7 @@ def add_outcomes(
             return
         detailed, duplicates = read_both(
             conn,
-            lambda: _add_details(conn, sample, max_failed, deadline),
+            lambda: _add_queue_outcomes(conn, sample, max_failed, deadline),
             lambda: _find_duplicates(conn, sample, max_compared, deadline),
         )
         examined[sample.queue] = replace(detailed, twins=duplicates)
@@ -149,14 +151,15 @@ def add_outcomes(
             map_interleaved(
                 conn, examine, [sample for sample in used_samples if sample.queue.db == db]
             )
-    return add_backlog_contents(conn, [examined.get(sample.queue, sample) for sample in samples])
+    detailed = add_details(conn, [examined.get(sample.queue, sample) for sample in samples])
+    return add_backlog_contents(conn, detailed)
 
 
 def _has_several_jobs(sample: QueueSamples) -> bool:
     return sum(sample.after.counts.values()) > 1
 
 
-def _add_details(
+def _add_queue_outcomes(
     conn: RedisConnection, sample: QueueSamples, max_failed: int, deadline: float
 ) -> QueueSamples:
     with suppress(RefusedError):

@@ -8,7 +8,7 @@ from itertools import islice
 
 from msgspec.structs import asdict, replace
 
-from sturdis.access.bullmq import events, queues
+from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.known_queues import KnownQueues
 from sturdis.access.bullmq.queues import FoundQueues
 from sturdis.access.bullmq.search import KEYS_PER_SCAN, QueueSearchResult, search_queues
@@ -23,7 +23,6 @@ from sturdis.access.redis.interleaving import map_interleaved, read_batches, rea
 from sturdis.access.redis.work_clock import get_work_time
 from sturdis.health.doctor.facts import (
     OVERDUE_SECONDS,
-    FailureStats,
     QueueSample,
     QueueSamples,
     StuckQueueTimes,
@@ -35,7 +34,6 @@ from sturdis.health.doctor.rules.advice import join_sentences
 from sturdis.model import providers
 from sturdis.model.bullmq import identity, keys
 from sturdis.model.bullmq.coverage import SearchCoverage
-from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.keys import HighestJobIds, is_marker
 from sturdis.model.bullmq.queues import (
     FINISHED_STATES,
@@ -43,7 +41,7 @@ from sturdis.model.bullmq.queues import (
     QueueSnapshot,
     count_unfinished,
 )
-from sturdis.model.replies import Command, Reply, as_int, as_text, decode_strings
+from sturdis.model.replies import Command, Reply, as_int, decode_strings
 from sturdis.text.units import format_list
 
 SEARCH_SECONDS = 5.0
@@ -67,15 +65,6 @@ QUEUE_BATCH_SIZE = 100
 
 SAMPLE_SECONDS = 2.0
 """Time limit for sampling jobs in one database."""
-
-MIN_FAILED_JOBS = 10
-"""Minimum number of failed jobs for which a failure rate is computed."""
-
-MAX_FAILING_QUEUES = 100
-"""Maximum number of queues whose failure rate is taken from their events."""
-
-FAILURE_RATE_EVENT_COUNT = 200
-"""Number of events used to compute a failure rate (about 50 jobs)."""
 
 ACTIVE_SAMPLE_SIZE = 200
 """Number of active jobs to sample per queue."""
@@ -228,22 +217,14 @@ def _iter_samples(
     ]
     before |= _take_snapshots(conn, timed_queues)
     started_at = time.monotonic()
-    jobs, failures = read_both(
-        conn,
-        lambda: _sample_busiest(conn, database, before),
-        lambda: _read_failure_stats(conn, database.queues),
-    )
+    jobs = _sample_busiest(conn, database, before)
     yield ()
     stable_samples: list[QueueSamples] = []
     while True:
         now = time.monotonic()
         seconds = dict.fromkeys(timed_queues, now - started_at)
         samples = [
-            replace(
-                pair,
-                failures=failures.get(pair.queue),
-                seconds=seconds.get(pair.queue, 0.0),
-            )
+            replace(pair, seconds=seconds.get(pair.queue, 0.0))
             for pair in _resample(conn, before, jobs, repeats=repeats)
         ]
         yield [*stable_samples, *samples]
@@ -271,7 +252,8 @@ def _resample(
     after = {queue: sample for queue, sample in before.items() if queue not in queues_to_refresh}
     after |= _take_snapshots(conn, tuple(queues_to_refresh))
     used_queues = sorted(
-        filter(_is_used, after.values()), key=lambda snapshot: -count_unfinished(snapshot.counts)
+        filter(_is_used, after.values()),
+        key=lambda snapshot: -count_unfinished(snapshot.counts) - snapshot.counts.get("failed", 0),
     )
     try:
         histories = observe_history.read_histories(conn, used_queues, repeats=repeats)
@@ -315,53 +297,6 @@ def _sample_busiest(
         samples |= _sample_jobs(conn, samples, batch)
         sampled |= batch
     return sampled
-
-
-def _read_failure_stats(
-    conn: RedisConnection, snapshots: Sequence[QueueSnapshot]
-) -> dict[Queue, FailureStats]:
-    """Return failure statistics for queues with at least `MIN_FAILED_JOBS` failed jobs."""
-    failing = [
-        snapshot for snapshot in snapshots if snapshot.counts.get("failed", 0) >= MIN_FAILED_JOBS
-    ]
-    failing.sort(key=lambda snapshot: -snapshot.counts["failed"])
-    if not failing:
-        return {}
-    commands = [
-        ("ZREVRANGE", candidate.queue.key("failed"), 0, 0, "WITHSCORES") for candidate in failing
-    ]
-    (last_entries,), now_ms = observe_history.read_with_server_time(conn, [commands])
-    last_failures = [
-        entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last_entries
-    ]
-    names = [candidate.queue for candidate in failing[:MAX_FAILING_QUEUES]]
-    reads = [
-        ("HGET", queue.key(job), "failedReason")
-        for queue, (job, _at) in zip(names, last_failures, strict=False)
-    ]
-    reasons, event_counts = read_both(
-        conn, lambda: iter(budget.call_all(conn, reads)), lambda: iter(_count_events(conn, names))
-    )
-    failures = {}
-    for candidate, (_job, failed_ms) in zip(failing, last_failures, strict=True):
-        reason = next(reasons, None)
-        kinds = next(event_counts, Counter[str]())
-        failed = kinds["failed"]
-        finished = kinds["failed"] + kinds["completed"]
-        if finished < MIN_FAILED_JOBS:  # too few events, so fall back to the all-time job counts
-            failed = candidate.counts["failed"]
-            finished = max(candidate.counter, failed + candidate.counts.get("completed", 0))
-        error = format_error_line(as_text(reason)) if isinstance(reason, bytes) else ""
-        failures[candidate.queue] = FailureStats(
-            failed, finished, _seconds_since(as_int(failed_ms), now_ms), error
-        )
-    return failures
-
-
-def _count_events(conn: RedisConnection, names: Sequence[Queue]) -> list[Counter[str]]:
-    """Count the latest events of each queue by kind."""
-    latest = events.read_latest_events(conn, names, FAILURE_RATE_EVENT_COUNT)
-    return [Counter(event.kind for event in queue_events or ()) for queue_events in latest]
 
 
 def _add_standstill_details(

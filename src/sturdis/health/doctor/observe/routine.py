@@ -10,7 +10,7 @@ from sturdis.access.bullmq.known_queues import KnownQueues
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.facts import OVERDUE_SECONDS, ClientConnection, ServerActivity
 from sturdis.health.doctor.history import LOCK_ERROR_PREFIXES, REDACTED_ERROR_TEXT
-from sturdis.health.doctor.rules import outcomes
+from sturdis.health.doctor.rules.queues import outcomes
 from sturdis.model.bullmq.failures import ERROR_REDACTOR
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.facts import Unavailable
@@ -67,6 +67,8 @@ class DoctorSession:
         self.guide = guide
         self.checks_all_keys = False
         """Whether the next run checks all keys, time permitting, instead of a sample."""
+        self.key_check_seconds = 0.0
+        """If set, replaces the time limit for checking a sample of the keys."""
         self.backup_outage = ""
         """If set, the next run reports the backup as unavailable instead of waiting for it."""
         self.logged_in_at = 0.0

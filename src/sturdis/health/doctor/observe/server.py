@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq.search import QueueSearchResult
 from sturdis.access.connect.connected_server import ConnectedServer
-from sturdis.access.local import clock, data_folder, process
+from sturdis.access.local import clock, data_folder, process, resolving
 from sturdis.access.redis import budget, client
 from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
 from sturdis.access.redis.interleaving import map_interleaved, read_both
@@ -35,11 +35,12 @@ from sturdis.health.doctor.observe import queues as observe_queues
 from sturdis.health.doctor.observe.job_sizes import add_job_sizes
 from sturdis.health.doctor.observe.replicas import ReplicaSampler
 from sturdis.health.doctor.observe.routine import DoctorSession, MasterSnapshot
-from sturdis.health.doctor.rules import crashes, transactions
-from sturdis.health.doctor.rules.client_errors import BULLMQ_COMMANDS
-from sturdis.health.doctor.rules.data import DataFiles
-from sturdis.health.doctor.rules.server import InspectedServer
-from sturdis.health.doctor.rules.slow_server import SamplingTimeout
+from sturdis.health.doctor.rules.clients import crashes
+from sturdis.health.doctor.rules.clients.client_errors import BULLMQ_COMMANDS
+from sturdis.health.doctor.rules.redis import transactions
+from sturdis.health.doctor.rules.redis.data import DataFiles
+from sturdis.health.doctor.rules.redis.server import InspectedServer
+from sturdis.health.doctor.rules.redis.slow_server import SamplingTimeout
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model import providers, servers
 from sturdis.model import replies as infos
@@ -197,6 +198,7 @@ def _sample_activity(
         load=interval.load,
         reconnects=observe_activity.track_reconnects(earlier, latest, clients) if has_time else (),
         repeats=routine.repeats,
+        host_addresses=() if routine.repeats else resolving.list_addresses(conn.address.host),
     )
     return add_job_sizes(conn, interval.add_disconnects(activity))
 

@@ -7,11 +7,11 @@ history must show that this is abnormal.
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.history import DAY, MIN_PATTERN_JOBS
-from sturdis.health.doctor.rules import queue_rules
 from sturdis.health.doctor.rules.advice import (
     format_jobs_with_verb,
     queue_command,
 )
+from sturdis.health.doctor.rules.queues import queue_rules
 from sturdis.health.watch.alerting.queue_context import INCIDENT_EXPIRY_SECONDS, QueueContext
 from sturdis.health.watch.stats.delay_baseline import DelayPileup
 from sturdis.health.watch.stats.traffic_baseline import MIN_PRODUCER_JOBS

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS
-from sturdis.health.doctor.rules import outcomes, queue_rules
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb
-from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
+from sturdis.health.doctor.rules.queues import outcomes, queue_rules
+from sturdis.health.doctor.rules.queues.outcomes import STALLED_ERROR
 from sturdis.health.watch.activity import ANY_ERROR, UNNAMED, AffectedJobs
 from sturdis.health.watch.alerting import reruns, retrying
 from sturdis.health.watch.alerting.failure_alerts import (

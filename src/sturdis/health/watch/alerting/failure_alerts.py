@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from sturdis.health.doctor.catalog import FindingTrait, has_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.history import REDACTED_ERROR_TEXT
-from sturdis.health.doctor.rules import outcomes, queue_rules
+from sturdis.health.doctor.rules.queues import outcomes, queue_rules
 from sturdis.health.watch.activity import AffectedJobs
 from sturdis.health.watch.alerting import reruns, retrying
 from sturdis.health.watch.alerting.queue_context import (

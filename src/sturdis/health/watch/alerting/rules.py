@@ -14,7 +14,7 @@ from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis, rank_diagnoses
 from sturdis.health.doctor.facts import QueueSample, QueueSamples
 from sturdis.health.doctor.history import DAY, HOUR
-from sturdis.health.doctor.rules import queue_rules
+from sturdis.health.doctor.rules.queues import queue_rules
 from sturdis.health.watch.activity import UNNAMED, QueueActivity
 from sturdis.health.watch.alerting import delayed, failing, safety_net, waiting
 from sturdis.health.watch.alerting.queue_context import (

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.history import MIN_PATTERN_JOBS
-from sturdis.health.doctor.rules import outcomes
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb, queue_command
+from sturdis.health.doctor.rules.queues import outcomes, rates
 from sturdis.health.watch.alerting.queue_context import QueueContext
 from sturdis.health.watch.notices import FAILING_SYMPTOM, Notice, get_symptom
 from sturdis.health.watch.rounds import CheckRound
@@ -66,13 +66,13 @@ def _rate_failures(context: QueueContext) -> Severity | None:
         return Severity.CRITICAL
     # For `watch`, `doctor` leaves out this severity.
     is_clear = _has_high_usual_rate(context) or failed >= CLEAR_FAILURE_RATIO * finished
-    is_serious = is_clear and outcomes.is_serious_rate(failed, finished, age)
+    is_serious = is_clear and rates.is_serious_rate(failed, finished, age)
     return Severity.SERIOUS if is_serious else None
 
 
 def _has_high_usual_rate(context: QueueContext) -> bool:
     total = context.record.total
-    return outcomes.is_serious_rate(total.usual_failures, total.usual_runs, age=0)
+    return rates.is_serious_rate(total.usual_failures, total.usual_runs, age=0)
 
 
 def _may_soon_blame_job_name(context: QueueContext) -> bool:

@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Mapping
 
 from sturdis.health.doctor.facts import SETTLE_SECONDS, ServerActivity
-from sturdis.health.doctor.rules.other_clients import MIN_RECONNECT_RATE
-from sturdis.health.doctor.rules.restarts import WRITE_ERROR_CODES
-from sturdis.health.doctor.rules.trends import MIN_LONG_JOB_SECONDS
+from sturdis.health.doctor.rules.clients.other_clients import MIN_RECONNECT_RATE
+from sturdis.health.doctor.rules.queues.long_jobs import MIN_LONG_JOB_SECONDS
+from sturdis.health.doctor.rules.redis.restarts import WRITE_ERROR_CODES
 from sturdis.health.watch.alerting.waiting import DEPLOYMENT_GRACE_SECONDS, MAX_RATE_LIMITED_SECONDS
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.stats.event_counts import QueueEventCounter

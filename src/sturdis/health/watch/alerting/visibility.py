@@ -6,7 +6,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis, get_ignore_ids
-from sturdis.health.doctor.rules.client_errors import WRITE_BLOCKING_IDS
+from sturdis.health.doctor.rules.clients.client_errors import WRITE_BLOCKING_IDS
 from sturdis.health.watch.rounds import ESTIMATED_CHECK_IDS, UNREACHABLE_FINDING_ID, CheckRound
 from sturdis.model import replies
 from sturdis.model.commands import Commands

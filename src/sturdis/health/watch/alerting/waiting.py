@@ -13,16 +13,16 @@ from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection
 from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS
-from sturdis.health.doctor.rules import queue_rules
 from sturdis.health.doctor.rules.advice import (
     format_jobs_with_verb,
     queue_command,
 )
-from sturdis.health.doctor.rules.waiting import (
+from sturdis.health.doctor.rules.clients.waiting import (
     HANG_CAUSES_MESSAGE,
     STUCK_JOBS_ADVICE,
     describe_rate_limit_source,
 )
+from sturdis.health.doctor.rules.queues import queue_rules
 from sturdis.health.watch.activity import UNNAMED
 from sturdis.health.watch.alerting.queue_context import QueueContext
 from sturdis.health.watch.notices import WAITING_SYMPTOM

@@ -16,7 +16,9 @@ from sturdis.access.redis.masters import Masters
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.watch.stats.event_counts import QueueEventCounter
 from sturdis.model.bullmq import layout, n8n
+from sturdis.model.bullmq.applications import N8N, FailedResults
 from sturdis.model.bullmq.events import Event
+from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.bullmq.text import to_bytes, to_text
@@ -55,9 +57,11 @@ class EventFeed:
 
     Args:
         is_node: Whether the master is part of a Redis Cluster.
+        expectations: The per-queue rules, for the results that mean failure.
     """
 
-    def __init__(self, *, is_node: bool) -> None:
+    def __init__(self, *, is_node: bool, expectations: Expectations | None = None) -> None:
+        self._expectations = expectations or Expectations()
         self.tallies: dict[Queue, QueueEventCounter] = {}
         self.clock_offset = 0.0
         """Server time minus local time, in seconds."""
@@ -336,7 +340,7 @@ class EventFeed:
         self, conn: RedisConnection, queue: Queue, jobs: Sequence[bytes]
     ) -> dict[bytes, bytes]:
         names = _read_field(conn, queue, jobs, "name")
-        if queue.name != n8n.QUEUE_NAME or not self._channels.is_subscribed(queue):
+        if not N8N.may_own(queue) or not self._channels.is_subscribed(queue):
             return names
         executions = {job for job, name in names.items() if to_text(name) == n8n.JOB_NAME}
         job_data = _read_field(conn, queue, [*executions], "data")
@@ -348,6 +352,9 @@ class EventFeed:
         self, conn: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
     ) -> None:
         counter = self.tallies[queue]
+        texts = self._expectations.for_queue(queue).failed_results
+        if failed_results := FailedResults.for_queue(queue, texts):
+            batch = [*map(failed_results.apply, batch)]
         names = {}
         if jobs := counter.find_unnamed_jobs(batch)[:MAX_NAMES_READ]:
             names = self._read_names(conn, queue, jobs)

@@ -127,7 +127,9 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         is_node = glance.info.get("cluster_enabled") == "1"
         node = str(conn.address) if is_node else ""
         with self._lock:
-            feed = self._feeds.get(node) or self._feeds.setdefault(node, EventFeed(is_node=is_node))
+            if node not in self._feeds:
+                self._feeds[node] = EventFeed(is_node=is_node, expectations=self._expectations)
+            feed = self._feeds[node]
             self._active_feeds[str(conn.address)] = feed
         if server_time := replies.get_int_field(glance.info, "server_time_usec"):
             feed.clock_offset = server_time / 1e6 - glance.at

@@ -13,7 +13,7 @@ from operator import attrgetter
 from msgspec import Struct
 
 from sturdis.health.doctor.history import DAY
-from sturdis.health.doctor.rules.outcomes import PUBLISHED_STALL_ERROR, STALLED_ERROR
+from sturdis.health.doctor.rules.queues.outcomes import PUBLISHED_STALL_ERROR, STALLED_ERROR
 from sturdis.health.watch.activity import UNNAMED, JobStats, QueueActivity, SchedulerStats
 from sturdis.health.watch.stats.backoff import BackoffStats
 from sturdis.health.watch.stats.delay_baseline import DelayTotals

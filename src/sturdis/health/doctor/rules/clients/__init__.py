@@ -1,0 +1,1 @@
+"""Rules about workers and other clients."""

@@ -1,0 +1,1 @@
+"""Rules about the jobs and keys of a queue."""

@@ -1,0 +1,1 @@
+"""Rules about the server: its memory, load, restarts and files."""
