@@ -5,6 +5,7 @@ import json
 import random
 import subprocess
 import tempfile
+import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -35,6 +36,9 @@ HEALTHY_PER_SEED = 8
 
 CHECK_SECONDS = (100, 130)
 """By then, each backlog has a job that has waited for a minute."""
+
+_CHECK_LOCK = threading.Semaphore(3)
+"""Many checks at once would exceed the time limits of `doctor`."""
 
 
 def generate_queue(rng: random.Random, kind: str, name: str) -> dict[str, Any]:
@@ -88,9 +92,12 @@ def run_seed(seed: int) -> list[tuple[str, dict[str, Any], set[str]]]:
                 assert application.stdout
                 assert application.stdout.readline(), "the application has exited"
                 time.sleep(rng.uniform(*CHECK_SECONDS))
-                findings = doctor(f"redis://{LOOPBACK}:{server.port}").found
+                with _CHECK_LOCK:
+                    findings = doctor(f"redis://{LOOPBACK}:{server.port}").found
             finally:
                 application.kill()
+    # The tests pin a BullMQ version with a known bug, so that finding is true of every queue.
+    findings = [finding for finding in findings if finding.id != "bullmq.release"]
     return [
         (kind, plan, {finding.id for finding in findings if finding.queue == plan["name"]})
         for kind, plan in zip(kinds, plans, strict=True)

@@ -1,6 +1,6 @@
 // Jobs that fail or are added twice, for test_failed_jobs.py: `node failures.mjs LIBRARY PORT`.
 // Each line of input is a list of jobs for the queue `mails`, and is answered when they have ended.
-// A job throws its `error`. With `every`, it is added again at that interval in ms.
+// A job throws its `error`, or returns its `result`. With `every`, it is added again at that interval in ms.
 import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
 
@@ -9,6 +9,7 @@ const installed = createRequire(new URL('../bullmq/package.json', import.meta.ur
 const connection = { host: '127.0.0.1', port: Number(port) };
 const processor = async ({ data }) => {
   if (data.error !== undefined) throw new Error(data.error);
+  return data.result;
 };
 
 const isBull = library === 'bull';

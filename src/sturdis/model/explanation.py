@@ -21,8 +21,6 @@ class Likelihood(Enum):
     LIKELY = "likely"
     POSSIBLE = "possible"
     UNLIKELY = "unlikely"
-    UNCONFIRMED = "unconfirmed"
-    """No cause has evidence. The text says where the known causes are listed."""
 
 
 class Cause(Struct, frozen=True):
@@ -30,18 +28,19 @@ class Cause(Struct, frozen=True):
 
     text: str
     likelihood: Likelihood = Likelihood.POSSIBLE
+    is_link: bool = False
+    """Whether no cause has evidence, and the text says where the known causes are listed."""
 
 
 KNOWN_CAUSES_PAGE = "docs/findings.md"
 
-UNCONFIRMED = (Cause(f"{KNOWN_CAUSES_PAGE}#known-causes", Likelihood.UNCONFIRMED),)
+UNCONFIRMED = (Cause(f"{KNOWN_CAUSES_PAGE}#known-causes", is_link=True),)
 """The `causes` of a finding for which no cause has evidence."""
 
 _CAUSE_LABELS = {
     Likelihood.LIKELY: "Likely cause",
     Likelihood.POSSIBLE: "Possible cause",
     Likelihood.UNLIKELY: "Less likely cause",
-    Likelihood.UNCONFIRMED: "The cause is not confirmed. Known causes",
 }
 
 
@@ -58,8 +57,10 @@ def rank_causes(likely: str, others: Iterable[str] = ()) -> tuple[Cause, ...]:
 def group_causes(causes: Sequence[Cause]) -> Iterator[tuple[str, list[str]]]:
     """Yield a label, such as "Possible causes", and the causes for each likelihood."""
     for likelihood, label in _CAUSE_LABELS.items():
-        if texts := [cause.text for cause in causes if cause.likelihood is likelihood]:
+        if texts := [c.text for c in causes if c.likelihood is likelihood and not c.is_link]:
             yield f"{label}s" if len(texts) > 1 else label, texts
+    if links := [cause.text for cause in causes if cause.is_link]:
+        yield "The cause is not confirmed. Known causes", links
 
 
 def iter_cause_lists(causes: Sequence[Cause]) -> Iterator[tuple[str, list[str]]]:
@@ -128,10 +129,15 @@ class Explanation(Struct, frozen=True, kw_only=True):
         """Return the causes that have one of the given likelihoods."""
         return tuple(cause for cause in self.causes if cause.likelihood in likelihoods)
 
+    @property
+    def known_causes(self) -> str | None:
+        """Where the known causes are listed, or None unless the cause is not confirmed."""
+        return next((cause.text for cause in self.causes if cause.is_link), None)
+
     def link_known_causes(self, finding_id: str) -> "Explanation":
         """Return a copy that refers to one finding's known causes, unless it has a cause."""
-        causes = tuple(c for c in self.causes if c.likelihood is not Likelihood.UNCONFIRMED)
-        link = Cause(f"{KNOWN_CAUSES_PAGE}#{finding_id.replace('.', '')}", Likelihood.UNCONFIRMED)
+        causes = tuple(c for c in self.causes if not c.is_link)
+        link = Cause(f"{KNOWN_CAUSES_PAGE}#{finding_id.replace('.', '')}", is_link=True)
         return self if causes == self.causes else replace(self, causes=causes or (link,))
 
     def drop_unlikely_causes(self) -> "Explanation":
@@ -170,7 +176,6 @@ class Explanation(Struct, frozen=True, kw_only=True):
 
     def to_dict(self) -> dict[str, object]:
         """Return the JSON fields that `doctor`, `verify` and `watch` share."""
-        links = self.get_causes(Likelihood.UNCONFIRMED)
         return {
             "summary": self.summary,
             "evidence": [*self.evidence, *self.listing],
@@ -178,9 +183,9 @@ class Explanation(Struct, frozen=True, kw_only=True):
             "causes": [
                 {"text": cause.text, "likelihood": cause.likelihood.value}
                 for cause in self.causes
-                if cause not in links
+                if not cause.is_link
             ],
-            "known_causes": links[0].text if links else None,
+            "known_causes": self.known_causes,
             "steps": [step.to_dict() for step in self.steps],
         }
 

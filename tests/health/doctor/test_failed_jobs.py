@@ -13,6 +13,7 @@ from sturdis.health.doctor import duplicate_jobs
 from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE
 from sturdis.health.doctor.duplicate_jobs import JobFingerprint
 from sturdis.health.doctor.observe.outcomes import BullEventListener
+from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from tests import tiers
@@ -140,6 +141,14 @@ def test_removed_bull_failures_are_observed_or_unknown(app, server):
     finding = get_finding(diagnose_target(server), "jobs.failing")
     assert "no record" in finding.seen
     assert "queues retry" not in finding.do
+
+
+@pytest.mark.slow
+@both_libraries
+def test_stored_results_that_mean_failure_are_reported(app, server):
+    run(app, [make_job() | {"data": {"n": n, "result": {"sent": False}}} for n in range(20)])
+    result = doctor(url_of(server), expect=['mails:failedResult="sent":false'])
+    assert "20 of the last 20 jobs completed with" in get_finding(result, "jobs.failing").seen
 
 
 def test_counts_only_the_last_outcome_of_a_retried_bull_job(server):

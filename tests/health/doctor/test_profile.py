@@ -11,12 +11,11 @@ from sturdis.health.doctor import compare
 from sturdis.health.doctor.compare import JobGroup
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
-from sturdis.health.doctor.profile import COMPLETED, FAILED
+from sturdis.health.doctor.profile import COMPLETED, FAILED, RETRIED
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.applications import FailedResults
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.explanation import Likelihood
 from tests.documents import ROOT
 from tests.support.live_facts import (
     HEALTHY_SAMPLE,
@@ -89,6 +88,47 @@ def test_rate_without_a_denominator_is_unknown(option):
     assert "jobs.failing" not in get_diagnosis_ids(make_running_server(queues=[samples]))
 
 
+@pytest.mark.parametrize("state", ["active", "delayed"])
+def test_unread_jobs_do_not_count_as_completed(state):
+    samples = build_bull_queue([True] * 30 + [False] * 300)
+    after = replace(samples.after, counts={**samples.after.counts, state: 200})
+    assert replace(samples, after=after).profile.count(COMPLETED) is None
+
+
+@pytest.mark.parametrize(("last_completion", "is_reported"), [(100, True), (1, False)])
+def test_streak_of_retries_is_reported_without_a_rate(last_completion, is_reported):
+    retry = {"error": "no", "attempts": 1, "due": 3600, "drops_failure": True}
+    history = RecentQueueHistory(
+        delayed=[SampledJob(str(n), started=n, **retry) for n in range(1, 21)],
+        completed=[SampledJob("99", finished=last_completion)],
+    )
+    sample = replace(HEALTHY_SAMPLE, counts={"delayed": 50, "completed": 1}, counter=100)
+    samples = QueueSamples(sample, sample, history=history)
+    server = make_running_server(queues=[samples], clients=[WORKER])
+
+    assert samples.profile.outcomes is None
+    assert ("jobs.retrying" in get_diagnosis_ids(server)) == is_reported
+
+
+def test_retries_of_removed_jobs_are_unknown():
+    kinds = ("active", "delayed", "waiting", "active", "completed")
+    events = [HistoryEvent(9 - n, kind, "1") for n, kind in enumerate(kinds)]
+    (samples,) = queue(HEALTHY_SAMPLE, history=RecentQueueHistory(events))
+    assert (samples.profile.count(COMPLETED), samples.profile.count(RETRIED)) == (1, None)
+
+
+def test_jobs_from_a_fast_clock_have_not_waited():
+    history = RecentQueueHistory(waiting=[SampledJob("1", added=-60)], waiting_ages=[-60, -70])
+    sample = replace(HEALTHY_SAMPLE, counts={"waiting": 30})
+    profile = QueueSamples(sample, sample, history=history, seconds=2).profile
+    assert (profile.oldest_wait, profile.flow.arriving) == (0, 0)
+
+
+def test_reused_id_does_not_inherit_an_earlier_wait():
+    events = [HistoryEvent(3000, "waiting", "a", "delayed"), HistoryEvent(1, "waiting", "a")]
+    assert RecentQueueHistory(events, waiting=[SampledJob("a", added=1)]).waits == {"a": 1}
+
+
 @seeds
 def test_outage_is_reported_whatever_came_before(seed):
     failures = [*generate_failures(seed), *[False] * 200, *[True] * 8]
@@ -149,7 +189,7 @@ def test_random_split_has_no_difference(seed):
     ("tenant", "text"),
     [
         ("secret-7", "share one value of data.tenant"),
-        (None, "have no data.tenant"),
+        (None, "lack data.tenant"),
         (7, "have a number as data.tenant"),
     ],
 )
@@ -160,10 +200,29 @@ def test_names_a_difference_in_the_data_without_its_value(seed, tenant, text):
 
 
 @pytest.mark.parametrize(
+    ("data", "other_data"),
+    [
+        ({"to": {"secret": 1}}, {"to": {"other": 1}}),
+        ({"to": {"secret@example.com": 1}}, {"to": {"secret@example.com": 2}}),
+        ({"secret-7": 1}, {}),
+    ],
+)
+def test_hides_keys_that_may_be_data(data, other_data):
+    rng = random.Random(1)  # noqa: S311  no secret
+    failed = JobGroup("failed", generate_jobs(rng, 50, **data))
+    lines = compare.compare(failed, JobGroup("completed", generate_jobs(rng, 50, **other_data)))
+    assert "a field in data" in lines[0]
+    assert "secret" not in " ".join(lines)
+
+
+@pytest.mark.parametrize(
     ("name", "rules", "result", "has_failed"),
     [
         (MEDUSA, [], b"[null,{}]", True),
         (MEDUSA, [], b'[{"__isMedusaError":true}]', True),
+        (MEDUSA, [], b'[{"id":1},{}]', True),
+        (MEDUSA, [], b'[{"message":"no","name":"TypeError"}]', True),
+        (MEDUSA, [], b'[{"message":"sent"}]', False),
         (MEDUSA, [], b'[null,{"id":"order_1"}]', False),
         (Queue("bull", "mails"), [], b"[{}]", False),
         (Queue("bull", "mails"), ['mails:failedResult="sent":false'], b'{"sent":false}', True),
@@ -187,7 +246,7 @@ def test_unconfirmed_cause_has_a_link_and_the_observed_addresses():
     server = make_running_server(queues=queue(IDLE), clients=[WORKER], host_addresses=addresses)
     finding = get_only_diagnosis(server)
 
-    assert [cause.likelihood for cause in finding.explanation.causes] == [Likelihood.UNCONFIRMED]
+    assert [cause.is_link for cause in finding.explanation.causes] == [True]
     assert finding.explanation.to_dict()["causes"] == []
     assert "several addresses (10.0.0.1, 10.0.0.2)" in finding.seen
     assert "findings.md#workersidle" in finding.why

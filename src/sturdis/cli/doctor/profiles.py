@@ -25,7 +25,7 @@ def format_profiles(profiles: Mapping[str, QueueProfile]) -> str:
         (
             name,
             format_duration(profile.window),
-            *("?" if (count := profile.count(kind)) is None else f"{count:,}" for kind in _SYMBOLS),
+            *(_format_count(profile.count(kind)) for kind in _SYMBOLS),
             *(_format_percentile(times, 95) for times in (profile.waits, profile.runs)),
             "-" if profile.oldest_wait is None else format_duration(profile.oldest_wait),
         )
@@ -46,7 +46,7 @@ def format_profile(profile: QueueProfile) -> str:
 
 def _iter_profile_lines(profile: QueueProfile) -> Iterator[str]:
     if profile.recent:
-        counts = ", ".join(f"{profile.count(kind):,} {kind}" for kind in _SYMBOLS)
+        counts = ", ".join(f"{_format_count(profile.count(kind))} {kind}" for kind in _SYMBOLS)
         yield f"Attempts: {counts} ({format_rate(len(profile.recent) / (profile.window or 1))})."
     for label, times in _list_times(profile).items():
         if times:
@@ -54,6 +54,10 @@ def _iter_profile_lines(profile: QueueProfile) -> Iterator[str]:
             yield f"{label.capitalize()} time: {typical} at the median, {slow} at p95."
     if latest := _format_latest(profile):
         yield f"Latest outcomes: {latest} (F failed, r retried, the newest last)"
+
+
+def _format_count(count: int | None) -> str:
+    return "?" if count is None else f"{count:,}"
 
 
 def _list_times(profile: QueueProfile) -> dict[str, Sequence[float]]:

@@ -4,6 +4,7 @@ Values of job data are compared by their hashes, and are never printed.
 """
 
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
@@ -14,7 +15,7 @@ from msgspec import DecodeError, json
 from sturdis.model.bullmq.text import to_text
 from sturdis.text.units import format_list, make_printable, truncate
 
-COMPARED_FIELDS = (b"name", b"pb", b"opts", b"data", b"parentKey")
+COMPARED_FIELDS = (b"data", b"name", b"pb", b"opts", b"parentKey")
 
 MIN_GROUP_JOBS = 5
 MAX_GROUP_JOBS = 400
@@ -31,13 +32,15 @@ MAX_KEYS = 20
 
 _ABSENT = ""
 
+_FIELD_NAME = re.compile(r"[A-Za-z_$][A-Za-z_]{0,39}[0-9]?")
+
 
 class Trait(NamedTuple):
     """Something in which jobs can differ."""
 
     kind: str
     """`value` and `type` are for a path in the data. Other kinds are shown as they are."""
-    path: str = ""
+    path: tuple[str, ...] = ()
 
 
 Traits = Mapping[Trait, str]
@@ -59,7 +62,7 @@ def extract_traits(fields: Mapping[bytes, bytes]) -> Traits:
         OPTIONS: ", ".join(sorted(option for option, value in options.items() if value)) or "none",
         Trait("priority"): str(options.get("priority") or "none"),
         Trait("parent's queue"): parent or "none",
-        **dict(_iter_data_traits(_parse(data), "data", 0)),
+        **dict(_iter_data_traits(_parse(data), ("data",))),
         Trait("data size"): f"at least {10 ** (len(str(len(data))) - 1):,} bytes",
     }
     if worker:
@@ -74,11 +77,11 @@ def _parse(text: bytes | None) -> object:
         return None
 
 
-def _iter_data_traits(value: object, path: str, depth: int) -> Iterator[tuple[Trait, str]]:
+def _iter_data_traits(value: object, path: tuple[str, ...]) -> Iterator[tuple[Trait, str]]:
     yield Trait("type", path), _TYPE_NAMES.get(type(value), "null" if value is None else "a number")
-    if isinstance(value, dict) and depth < MAX_DEPTH:
+    if isinstance(value, dict) and len(path) <= MAX_DEPTH:
         for key, inner in islice(value.items(), MAX_KEYS):
-            yield from _iter_data_traits(inner, f"{path}.{key}", depth + 1)
+            yield from _iter_data_traits(inner, (*path, key))
     elif not isinstance(value, dict | list):
         yield Trait("value", path), str(hash(repr(value)))
 
@@ -117,8 +120,8 @@ def compare(group: JobGroup, rest: JobGroup) -> list[str]:
     kinds = [
         *dict.fromkeys("data" if t.path else t.kind for t in compared if t != _NAME_AND_WORKER)
     ]
-    lines = [f"no difference from {rest.label} jobs was found in their {format_list(kinds, 8)}"]
-    return [*lines[: bool(kinds)], *([] if OPTIONS in compared else _describe_shared(group, rest))]
+    line = f"no difference from {rest.label} jobs was found in their {format_list(kinds, 8)}"
+    return [line] if kinds else []
 
 
 def _select_differences(differences: Sequence[_Difference]) -> list[str]:
@@ -130,7 +133,7 @@ def _select_differences(differences: Sequence[_Difference]) -> list[str]:
         other
         for other in others
         if other.trait not in implied
-        and not (first.trait.path and other.trait.path.startswith(first.trait.path))
+        and not (first.trait.path and other.trait.path[: len(first.trait.path)] == first.trait.path)
     )
     return [difference.text for difference in (first, *independent)][:MAX_DIFFERENCES]
 
@@ -149,8 +152,9 @@ def _find_difference(group: JobGroup, rest: JobGroup, trait: Trait) -> _Differen
     if gap < MIN_GAP or compute_chance(count, size, rest_count, rest_size) >= MAX_CHANCE:
         return None
     example = next(job for job, value in values.items() if value == typical[0])
+    clause = _describe_values(trait, typical, _format_path(trait.path, group, rest))
     text = (
-        f"{group.label} jobs {_describe_values(trait, typical)}: {count:,} of {size:,}, such as "
+        f"{group.label} jobs {clause}: {count:,} of {size:,}, such as "
         f"job {make_printable(example)}, against {rest_count:,} of {rest_size:,} {rest.label} jobs"
     )
     return _Difference(gap, trait, text)
@@ -164,24 +168,20 @@ def compute_chance(count: int, size: int, rest_count: int, rest_size: int) -> fl
     return ways / math.comb(size + rest_size, total)
 
 
-def _describe_values(trait: Trait, values: Sequence[str]) -> str:
-    path = make_printable(truncate(trait.path))
+def _format_path(path: tuple[str, ...], *groups: JobGroup) -> str:
+    """Format a path up to the first key that may be data, as in a map of users."""
+    for depth, key in enumerate(path[1:], 1):
+        trait = Trait("type", path[: depth + 1])
+        is_shared = all(_ABSENT not in group.list_values(trait).values() for group in groups)
+        if not (_FIELD_NAME.fullmatch(key) and (depth == 1 or is_shared)):
+            return f"a field in {'.'.join(path[:depth])}"
+    return ".".join(path)
+
+
+def _describe_values(trait: Trait, values: Sequence[str], path: str) -> str:
     if values == [_ABSENT] and path:
-        return f"have no {path}"
+        return f"lack {path}"
     if trait.kind == "value":
         return f"share {f'{len(values)} values' if values[1:] else 'one value'} of {path}"
     shown = " or ".join(make_printable(truncate(value)) or "nothing" for value in values)
     return f"have {shown} as {path}" if path else f"have the {trait.kind} {shown}"
-
-
-def _describe_shared(group: JobGroup, rest: JobGroup) -> list[str]:
-    stored = [traits for traits in group.jobs.values() if OPTIONS in traits]
-    shared = [
-        _describe_values(trait, [value])
-        for trait, value in (stored[0].items() if len(stored) >= MIN_GROUP_JOBS else ())
-        if (trait in (NAME, WORKER, OPTIONS) or trait.kind == "value")
-        and all(traits.get(trait) == value for traits in stored)
-    ]
-    opening = f"too few {rest.label} jobs are stored to compare their data"
-    common = f"All {len(stored):,} sampled {group.label} jobs {format_list(shared, 4)}"
-    return [f"{opening}. {common}"] if shared else []

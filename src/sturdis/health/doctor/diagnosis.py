@@ -229,7 +229,7 @@ class Diagnosis(Struct, frozen=True):
     @property
     def has_uncertain_cause(self) -> bool:
         """Whether the evidence is insufficient to identify a likely cause."""
-        return bool(self.explanation.get_causes(Likelihood.POSSIBLE, Likelihood.UNCONFIRMED))
+        return bool(self.explanation.get_causes(Likelihood.POSSIBLE))
 
     def summarize(self) -> "Diagnosis":
         """Return a copy without the less likely causes and their fixes, if it has any."""
@@ -460,7 +460,7 @@ def rank_diagnoses(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
     def rank(diagnosis: Diagnosis) -> tuple[bool, bool, float]:
         is_current = diagnosis.is_active_problem
         level: float = SEVERITY_ORDER.index(diagnosis.severity)
-        if is_current and diagnosis.explanation.get_causes(Likelihood.UNCONFIRMED):
+        if is_current and diagnosis.explanation.known_causes:
             level += 0.5
         elif is_current and diagnosis.id.startswith("logs.") and level == 1:
             level = 0.25

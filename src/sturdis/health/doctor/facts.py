@@ -216,9 +216,14 @@ class QueueSamples(Struct, frozen=True, dict=True):
         return FailedResults.for_queue(self.queue, self.expected.failed_results)
 
     @property
+    def short_history(self) -> RecentQueueHistory:
+        """The history that is read for every queue, or an empty one if it was not read."""
+        return self.history or RecentQueueHistory()
+
+    @property
     def best_history(self) -> RecentQueueHistory:
         """The longest history that was read, or an empty one."""
-        return self.long_history or self.history or RecentQueueHistory()
+        return self.long_history or self.short_history
 
     @property
     def queue(self) -> Queue:

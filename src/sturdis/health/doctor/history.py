@@ -81,6 +81,8 @@ class SampledJob(Struct, frozen=True):
     """The job's backoff type, if it is a custom one."""
     repeat_ms: int | None = None
     """The scheduler's interval when it added the job, 0 for a cron pattern, or None if unknown."""
+    result: bytes | None = None
+    """The start of a completed job's result, or None if it was not read."""
 
     @property
     def has_lock_error(self) -> bool:
@@ -207,14 +209,10 @@ class RecentQueueHistory(Struct, frozen=True):
     def waits(self) -> dict[str, float]:
         """The seconds for which each sampled waiting job has been ready to run."""
         # A job that was retried, promoted or unblocked by its children has waited since that event.
-        ages = {event.job: event.age for event in self.filter_events("waiting") if event.detail}
+        latest = {event.job: event for event in self.filter_events("waiting")}
+        ages = {job: event.age for job, event in latest.items() if event.detail}
         jobs = (*self.waiting, *self.prioritized)
         return {job.id: ages.get(job.id, job.wait_seconds) for job in jobs}
-
-    @property
-    def latest_delayed(self) -> Sequence[SampledJob]:
-        """The later half of the sampled delayed jobs."""
-        return self.delayed[len(self.delayed) // 2 :]
 
     @property
     def overdue_seconds(self) -> float:

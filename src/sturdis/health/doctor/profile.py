@@ -10,6 +10,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis.health.doctor.attempts import AttemptOutcome, JobAttempt, summarize_attempts
 from sturdis.health.doctor.history import PubSubOutcomes, RecentQueueHistory, SampledJob
@@ -24,7 +25,7 @@ MIN_EVENT_OUTCOMES = 10
 """With fewer outcomes among its events, a queue's stored jobs may tell more."""
 
 MIN_PUBLISHED_FAILURES = 5
-"""With this many failures during the sample, Bull's messages replace the stored jobs."""
+"""With this many failures during the sample, and fewer stored, only Bull's messages count."""
 
 MAX_REMOVED_JOBS = 2_000
 
@@ -59,6 +60,8 @@ class QueueProfile(Struct, frozen=True):
     runs: Sequence[float] = ()
     pauses: Sequence[float] = ()
     """The times between a failed attempt and the job's next one."""
+    may_omit_retries: bool = False
+    """Whether some retries left no trace, or cannot be told from postponements."""
 
     @property
     def finished(self) -> list[JobAttempt]:
@@ -72,7 +75,7 @@ class QueueProfile(Struct, frozen=True):
 
     def count(self, outcome: AttemptOutcome) -> int | None:
         """Return how many attempts ended that way within the window, or None if unknown."""
-        if self.outcomes is None:
+        if self.outcomes is None or (outcome == RETRIED and self.may_omit_retries):
             return None
         return sum(attempt.outcome == outcome for attempt in self.recent)
 
@@ -101,7 +104,8 @@ def build_profile(reading: QueueReading) -> QueueProfile:
     outcomes = _list_outcomes(reading, attempts)
     ages = (attempt.ended for attempt in outcomes or ())
     reach = history.events[0].age if history.events else max(ages, default=0)
-    window = max(reading.seconds, min(MAX_WINDOW_SECONDS, reach))
+    listened = reading.published.seconds if reading.published else 0
+    window = max(reading.seconds, listened, min(MAX_WINDOW_SECONDS, reach))
     recent = [attempt for attempt in attempts if attempt.ended <= window]
     oldest_wait = max(history.waits.values(), default=None)
     return QueueProfile(
@@ -112,6 +116,8 @@ def build_profile(reading: QueueReading) -> QueueProfile:
         waits=[max(0, wait) for age, wait in sorted(_iter_waits(history)) if age <= window],
         runs=[attempt.seconds for attempt in recent if attempt.has_start],
         pauses=[*_iter_pauses(recent)],
+        may_omit_retries=any(attempt.outcome == AttemptOutcome.REQUEUED for attempt in recent)
+        or (not history.events and any(job.may_retry for job in history.jobs)),
     )
 
 
@@ -122,9 +128,11 @@ def _list_outcomes(
     if from_events and len(from_events) >= MIN_EVENT_OUTCOMES:
         return sorted(from_events, key=lambda attempt: attempt.ended)
     published = [*_iter_published_outcomes(reading)]
-    if sum(attempt.outcome == FAILED for attempt in published) >= MIN_PUBLISHED_FAILURES:
+    stored = _list_stored_outcomes(reading)
+    heard, kept = (sum(a.outcome == FAILED for a in side or ()) for side in (published, stored))
+    if heard >= MIN_PUBLISHED_FAILURES and heard > kept:
         return published
-    sources = (from_events, _list_stored_outcomes(reading), published or None)
+    sources = (from_events, stored, published or None)
     longest = max((source for source in sources if source is not None), key=len, default=None)
     return longest and sorted(longest, key=lambda attempt: attempt.ended)
 
@@ -185,6 +193,16 @@ def _list_stored_outcomes(reading: QueueReading) -> list[JobAttempt] | None:
         for job in jobs
         if (age := job.started if outcome == RETRIED else job.finished) is not None
     ]
+    if reading.failed_results:
+        results = {job.id: job.result for job in history.completed}
+        if None in results.values():
+            return None
+        outcomes = [
+            replace(attempt, outcome=FAILED, error=RESULT_ERROR)
+            if reading.failed_results.matches(results.get(attempt.job) or b"")
+            else attempt
+            for attempt in outcomes
+        ]
     has_removed = reading.after.counter > sum(counts.values())
     if has_removed and any(job.drops_failure for job in history.jobs):
         return None
@@ -208,14 +226,15 @@ def _add_removed_jobs(
     history, after = reading.history, reading.after
     if not outcomes or not all(map(_has_generated_id, history.jobs)):
         return None
+    if sum(after.counts.get(state, 0) for state in ("active", "delayed")) > len(
+        (*history.active, *history.delayed)
+    ):
+        return None  # a gap may be one of the jobs that were not read
     by_id = {int(attempt.job): attempt for attempt in outcomes}
     last_id = max(*by_id, after.counter - after.waiting - after.counts.get("paused", 0))
     first_ids = [min(by_id), last_id - MAX_REMOVED_JOBS]
-    for state, jobs in (("failed", history.failed), ("delayed", history.latest_delayed)):
-        if jobs and after.counts.get(state, 0) > len(
-            history.delayed if state == "delayed" else jobs
-        ):
-            first_ids.append(min(int(job.id) for job in jobs))
+    if history.failed and after.counts.get("failed", 0) > len(history.failed):
+        first_ids.append(min(int(job.id) for job in history.failed))
     pending_ids = {int(job.id) for job in history.pending}
     age = max((attempt.ended for job, attempt in by_id.items() if job <= max(first_ids)), default=0)
     completed = []
@@ -246,14 +265,9 @@ def _measure_flow(reading: QueueReading, oldest_wait: float) -> Flow | None:
     # Batches can miss the sample, but the jobs that arrived since the oldest are still waiting.
     span = FLOW_SHARE * oldest_wait
     later_share = sum(age < span for age in history.waiting_ages) / (len(history.waiting_ages) or 1)
-    if later_share and after.waiting * later_share / span > flow.arriving:
-        ages = sorted((*history.waiting_ages, oldest_wait))
-        return (
-            flow._replace(arriving=after.waiting * later_share / span)
-            if _is_ongoing(ages)
-            else flow
-        )
-    return flow
+    arriving = after.waiting * later_share / span if later_share and span else 0
+    is_ongoing = _is_ongoing(sorted((*history.waiting_ages, oldest_wait)))
+    return flow._replace(arriving=max(flow.arriving, arriving)) if is_ongoing else flow
 
 
 def _measure_event_flow(history: RecentQueueHistory, backlog_seconds: float) -> Flow:

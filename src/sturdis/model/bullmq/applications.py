@@ -41,7 +41,7 @@ MEDUSA = Application(
     "Medusa",
     lambda queue: queue.prefix == "RedisEventBusService",
     # The result has each subscriber's value or error. JSON omits the message of a plain Error.
-    failed_result=re.compile(rb'\[(?:null,)*\{(?:\}|"__isMedusaError"|"message":)'),
+    failed_result=re.compile(rb'.*(?:[\[,]\{\}[,\]]|"__isMedusaError"|"name":"\w*Error"|"stack":)'),
     resets_attempts=True,
 )
 

@@ -1,6 +1,6 @@
 """Reads more events and jobs of the few queues that have failures, retries or a backlog."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate
 
@@ -13,10 +13,11 @@ from sturdis.access.redis.interleaving import map_interleaved, read_both
 from sturdis.access.redis.work_clock import get_work_time
 from sturdis.health.doctor import compare
 from sturdis.health.doctor.facts import MAX_BURST_SECONDS, MIN_BACKLOG_JOBS, QueueSamples
-from sturdis.health.doctor.history import MIN_PATTERN_JOBS, RecentQueueHistory
+from sturdis.health.doctor.history import MIN_PATTERN_JOBS, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.profile import COMPLETED
 from sturdis.model import providers
+from sturdis.model.bullmq.applications import MAX_RESULT_BYTES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_int
@@ -56,6 +57,8 @@ def _count_affected_jobs(sample: QueueSamples) -> int:
     failures = sum(attempt.outcome != COMPLETED for attempt in profile.outcomes or ())
     is_late = (profile.oldest_wait or 0) >= MAX_BURST_SECONDS
     has_backlog = (is_late or waiting >= MIN_BACKLOG_JOBS) and not sample.is_stuck
+    # A short history has only the newest job of the lowest priority.
+    has_backlog |= sample.after.counts.get("prioritized", 0) > len(sample.history.prioritized)
     return failures * (failures >= MIN_PATTERN_JOBS) + waiting * has_backlog
 
 
@@ -73,7 +76,22 @@ def read_details(conn: RedisConnection, sample: QueueSamples) -> QueueSamples:
         lambda: _read_traits(conn, sample.queue, history),
         lambda: () if history.events else _read_waiting_ages(conn, sample, history.read_ms),
     )
-    return replace(sample, long_history=replace(history, waiting_ages=ages), traits=traits)
+    long_history = add_results(conn, sample.queue, replace(history, waiting_ages=ages))
+    return replace(sample, long_history=long_history, traits=traits)
+
+
+def add_results(
+    conn: RedisConnection, queue: Queue, history: RecentQueueHistory
+) -> RecentQueueHistory:
+    """Add the results of the completed jobs, if there are no events that hold them."""
+    if history.events or not history.completed or providers.is_billed_per_command(conn.address):
+        return history
+    results = {
+        job: fields.get(b"returnvalue", b"")[:MAX_RESULT_BYTES]
+        for job, fields in _read_fields(conn, queue, history.completed, b"returnvalue", b"name")
+    }
+    completed = [replace(job, result=results.get(job.id)) for job in history.completed]
+    return replace(history, completed=completed)
 
 
 def _read_traits(
@@ -81,14 +99,22 @@ def _read_traits(
 ) -> dict[str, compare.Traits]:
     retried = [job for job in history.pending if job.awaits_retry]
     groups = [history.failed, retried, history.prioritized]
-    traits: dict[str, compare.Traits] = {}
-    for jobs in (*groups, history.completed) if any(groups) else ():
-        ids = [to_bytes(job.id) for job in jobs]
-        sizes = execute_pipeline(conn, [("HSTRLEN", queue.key(job), "data") for job in ids])
-        count = sum(total <= MAX_DATA_BYTES for total in accumulate(map(as_int, sizes)))
-        for batch in reader.read_fields(conn, queue, ids[:count], compare.COMPARED_FIELDS):
-            traits |= {to_text(job.id): compare.extract_traits(job.fields) for job in batch}
-    return traits
+    return {
+        job: compare.extract_traits(fields)
+        for jobs in ((*groups, history.completed) if any(groups) else ())
+        for job, fields in _read_fields(conn, queue, jobs, *compare.COMPARED_FIELDS)
+    }
+
+
+def _read_fields(
+    conn: RedisConnection, queue: Queue, jobs: Sequence[SampledJob], *fields: bytes
+) -> Iterator[tuple[str, Mapping[bytes, bytes]]]:
+    """Yield the fields of the first jobs, until the first field adds up to `MAX_DATA_BYTES`."""
+    ids = [to_bytes(job.id) for job in jobs]
+    sizes = execute_pipeline(conn, [("HSTRLEN", queue.key(job), fields[0]) for job in ids])
+    count = sum(total <= MAX_DATA_BYTES for total in accumulate(map(as_int, sizes)))
+    for batch in reader.read_fields(conn, queue, ids[:count], fields):
+        yield from ((to_text(job.id), job.fields) for job in batch)
 
 
 def _read_waiting_ages(conn: RedisConnection, sample: QueueSamples, now_ms: int) -> list[float]:

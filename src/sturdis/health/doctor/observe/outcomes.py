@@ -29,7 +29,7 @@ from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS, PubSubOutcomes, RecentQueueHistory
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.backlog import add_backlog_contents
-from sturdis.health.doctor.observe.details import add_details
+from sturdis.health.doctor.observe.details import add_details, add_results
 from sturdis.health.doctor.rules.queues.outcomes import PUBLISHED_STALL_ERROR, STALLED_ERROR
 from sturdis.model import providers
 from sturdis.model.bullmq.applications import MAX_RESULT_BYTES
@@ -167,6 +167,8 @@ def _add_queue_outcomes(
     with suppress(RefusedError):
         sample = add_sizes_and_schedulers(conn, sample)
         sample = _add_stall_evidence(conn, sample)
+        if sample.history:
+            sample = replace(sample, history=add_results(conn, sample.queue, sample.history))
     return sample
 
 

@@ -243,11 +243,7 @@ def report_missing_producers(activity: ServerActivity) -> Iterator[Note]:
     # With fewer writers than readers, a connection is shared, possibly with producers.
     if not readers or writers != readers:
         return
-    ages = [
-        age
-        for queue in queues
-        if (age := _get_last_add_age(queue.history or RecentQueueHistory())) is not None
-    ]
+    ages = [age for queue in queues if (age := _get_last_add_age(queue.short_history)) is not None]
     if ages and min(ages) < SETTLE_SECONDS:
         return
     last_job_note = f"the last job was added {format_duration(min(ages))} ago" if ages else ""

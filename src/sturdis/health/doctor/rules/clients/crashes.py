@@ -43,7 +43,7 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
     """Return a diagnosis if workers are exiting repeatedly and jobs are affected."""
     if activity.repeats or queue.after.is_paused:
         return None
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     evidence = list(_iter_crash_evidence(queue, activity))
     if not evidence:
         return None
@@ -118,7 +118,7 @@ def _has_affected_jobs(queue: QueueSamples) -> bool:
     """Return whether jobs are stuck or stalled. Otherwise, worker restarts are harmless."""
     if queue.after.is_paused or queue.expected.allowed_wait is not None:
         return False
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     return queue.is_stuck or bool(_find_unlocked_jobs(queue) or count_stall_episodes(history))
 
 
@@ -156,7 +156,7 @@ def _find_abandoned_locks(queue: QueueSamples, activity: ServerActivity) -> dict
     Workers killed at the same time also leave locks behind, but their jobs have similar start
     times.
     """
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     if isinstance(activity.clients, Unavailable) or activity.nameless_workers:
         return {}
     last_jobs = {job.holder: job for job in history.active if job.holder and job.started}

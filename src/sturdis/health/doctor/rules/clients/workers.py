@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from sturdis.health.doctor.clients import ClientLibrary, detect_common_client, detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     MAX_IDS_SHOWN,
@@ -86,7 +85,7 @@ def describe_stuck_queue(
 
 def _get_last_finish_age(queue: QueueSamples) -> float | None:
     """Return the seconds since a job last finished, or None if auto-removal may hide one."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     retained_age = queue.standstill.finished
     if finish_events := history.filter_events("completed", "failed"):
         return max(
@@ -112,7 +111,7 @@ def diagnose_workers(
 def get_stuck_seconds(queue: QueueSamples) -> float | None:
     """Return how many seconds jobs have waited without any being fetched, or None."""
     times = queue.standstill
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     # A delayed job may have been added long before it became ready.
     ready = max((job.wait_seconds for job in history.waiting), default=times.waited)
     waited = max(ready, history.overdue_seconds)
@@ -473,7 +472,7 @@ def _diagnose_queue_mismatch(queue: QueueSamples, activity: ServerActivity) -> D
 def _diagnose_no_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     failover = connections.describe_missed_failover(queue, activity, has_workers=False)
     facts = select_facts(
         only_producers=queue.queue in activity.producer_only_queues,
@@ -537,7 +536,7 @@ def _iter_no_worker_evidence(queue: QueueSamples, activity: ServerActivity) -> I
         yield f"the server has a replica ({replicas}), whose connections are not counted here"
     if unnamed := activity.nameless_workers:
         yield f"{pluralize(unnamed, 'unnamed worker is', 'unnamed workers are')} waiting for jobs"
-    if (episodes := crashes.count_stall_episodes(queue.history or RecentQueueHistory())) > 1:
+    if (episodes := crashes.count_stall_episodes(queue.short_history)) > 1:
         yield f"jobs stalled on {episodes} separate occasions recently"
     if queue.standstill.checked is not None:
         yield "a worker was running a moment ago, or is running without picking up jobs"

@@ -43,7 +43,7 @@ def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | Note]:
     """Yield findings for stalled, locked, postponed or expiring jobs, and for clock skew."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     yield from _diagnose_stalled_jobs(queue, activity, commands)
     yield from list(
         _diagnose_stale_locks(queue, history, activity, commands)

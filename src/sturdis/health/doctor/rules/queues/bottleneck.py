@@ -5,7 +5,6 @@ from statistics import median
 
 from sturdis.health.doctor.attempts import AttemptSummary
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb
 from sturdis.health.doctor.rules.clients.waiting import describe_rate_limit_source
 from sturdis.health.doctor.rules.queues import backlog_causes, worker_time
@@ -79,7 +78,7 @@ def _assess_rate_limit(
     queue: QueueSamples, latest: AttemptSummary, *, is_idle: bool
 ) -> BacklogFact:
     question = "whether jobs are picked up about as fast as the rate limit allows"
-    limits = (queue.history or RecentQueueHistory()).limits
+    limits = queue.short_history.limits
     samples = (queue.before, queue.after)
     if limits.is_reached:
         return BacklogFact("limit_reached", question=question)
@@ -108,7 +107,7 @@ def _has_window_without_waits(queue: QueueSamples, latest: AttemptSummary) -> bo
     Redis does not store a worker's limit. But the script that completes a job also fetches the
     next one, unless the limit is reached.
     """
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     events = [
         event
         for event in history.filter_events("completed", "active")

@@ -35,7 +35,7 @@ def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | Note]:
     """Yield diagnoses and notes about jobs recently added to a queue."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     yield from _diagnose_ignored_jobs(queue, history, activity, commands)
     yield from _report_dropped_jobs(queue, history)
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE, OUTCOMES_UNKNOWN_NOTE
 from sturdis.health.doctor.facts import QueueSamples
-from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
+from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import MAX_IDS_SHOWN, format_ids, queue_command
 from sturdis.health.doctor.rules.queues import flows, outcomes, rates
@@ -93,7 +93,7 @@ def _build_note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: C
 def _has_unknown_outcomes(queue: QueueSamples) -> bool:
     """Return whether jobs may have failed and left neither a hash nor an event."""
     after = queue.after
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     if not queue.is_examined or after.events:
         return False
     has_removed_jobs = all(

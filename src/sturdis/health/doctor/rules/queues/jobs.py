@@ -263,8 +263,10 @@ def _diagnose_throughput(
         [] if is_locked else list(long_jobs.diagnose_long_running_jobs(queue, commands, activity))
     )
     if isinstance(why, Diagnosis):
-        yield why
-        yield from (finding for finding in long_job_findings if isinstance(finding, Diagnosis))
+        # A serious reason for waiting jobs explains their backlog, but a minor one does not.
+        is_minor = why.severity is Severity.MINOR
+        trend = backlog.diagnose_backlog(queue, activity, commands) if is_minor else None
+        yield from (f for f in (why, trend, *long_job_findings) if isinstance(f, Diagnosis))
     else:
         is_hung = queue.is_stuck and any(
             isinstance(finding, Diagnosis) for finding in long_job_findings
@@ -277,8 +279,8 @@ def _diagnose_throughput(
         if why and not (is_hung and not queue.is_at_concurrency):
             yield why
         yield from long_job_findings
-        yield from rates.diagnose_starved(queue, activity, commands)
         yield from mixed_workers.report_outdated_workers(queue, activity)
+    yield from rates.diagnose_starved(queue, activity, commands)
     yield from blocked_findings
 
 

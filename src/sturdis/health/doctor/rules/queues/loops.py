@@ -51,7 +51,7 @@ def _build_note(
         "without finishing",
         evidence=[
             f"job {make_printable(job)} was picked up and moved back to the queue {times:,} times",
-            _describe_completed_jobs(queue.history or RecentQueueHistory()),
+            _describe_completed_jobs(queue.short_history),
         ],
         impact=f"{NO_ATTEMPT_USED}, so a job can repeat forever.",
         steps=(
@@ -115,7 +115,7 @@ def _diagnose_blocking_job(
 
 def _suggest_start_limit(queue: QueueSamples, activity: ServerActivity) -> str:
     """Return advice for breaking a requeue loop in the queue's version of BullMQ."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     version = queue.after.release
     is_node = detect_library(queue, activity).is_node_bullmq
     if is_node and bullmq_versions.is_at_least(version, bullmq_versions.STARTED_ATTEMPTS_VERSION):

@@ -49,7 +49,7 @@ def diagnose(
     queue: QueueSamples, activity: ServerActivity | None = None
 ) -> Iterator[Diagnosis | Note]:
     """Yield findings for wrong job options, swallowed errors, duplicate adds and lock errors."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     jobs = history.jobs
     mistakes = {
         mistake: job.id

@@ -117,7 +117,7 @@ def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | Note]:
     """Yield diagnoses and notes about the outcomes of a queue's recent jobs."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     failures = get_recent_failures(queue)
     library_findings = [
         *_diagnose_stalls(queue, history, failures, activity=activity, commands=commands),
@@ -148,7 +148,7 @@ def _list_library_prefixes(queue: QueueSamples) -> tuple[str, ...]:
 def _is_library_failure(failure: Failure, queue: QueueSamples) -> bool:
     if failure.error.startswith(_list_library_prefixes(queue)):
         return True
-    return failure.job in _find_stall_failures(queue.history or RecentQueueHistory())
+    return failure.job in _find_stall_failures(queue.short_history)
 
 
 def are_reported_as_library_failures(queue: QueueSamples, attempts: Sequence[JobAttempt]) -> bool:
@@ -171,9 +171,12 @@ def _has_recovered(history: RecentQueueHistory, fault_ages: Sequence[float]) -> 
     return later_completions >= max(MIN_RECOVERY_COMPLETIONS, interim_completions)
 
 
-def describe_later_completions(history: RecentQueueHistory, age: float) -> str:
+def describe_later_completions(queue: QueueSamples, age: float) -> str:
     """Describe how many jobs completed since a failure, to show whether a fix worked."""
+    history = queue.best_history
     jobs = sum(completion < age for completion in history.completions)
+    if not jobs and queue.published and queue.published.results and not history.completed:
+        return f"{pluralize(len(queue.published.results), 'job')} completed during the check"
     # Only recent events and jobs are read, and Bull keeps no record of removed jobs.
     is_exact = bool(history.events) and history.events[0].age >= age
     if not jobs:
@@ -338,7 +341,7 @@ def _diagnose_stalls(
         summary += f", and {len(failed):,} failed as a result"
     latest = (
         f"the latest stall was {format_duration(newest)} ago, "
-        f"and {describe_later_completions(history, newest)}"
+        f"and {describe_later_completions(queue, newest)}"
     )
     # The clients are listed after the jobs are read, which can be many seconds later.
     listed_at = activity.get_info_number("server_time_usec") / 1e6
@@ -401,7 +404,7 @@ def _collect_stall_facts(
     queue: QueueSamples, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
 ) -> list[str]:
     """Return the keys of `evidence.FACT_DESCRIPTIONS` that apply to the stalls."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     uptime = activity.get_info_number("uptime_in_seconds")
     is_steady = timeline.has_steady_completions(queue, activity)
     starts = (event.age for event in history.filter_events("active") if event.job in stalls)

@@ -210,7 +210,7 @@ def _check_run_intervals(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | Note]:
     for name, interval in queue.expected.runs_every.items():
-        elapsed, is_exact = _get_last_completion_age(queue.history or RecentQueueHistory(), name)
+        elapsed, is_exact = _get_last_completion_age(queue.short_history, name)
         if elapsed > interval:
             finding = diagnose_missed_run(
                 queue,
@@ -219,9 +219,7 @@ def _check_run_intervals(
                 began=age_to_timestamp(activity, elapsed - interval),
                 commands=commands,
             )
-            yield add_spelling_hint(
-                finding, name, _collect_job_names(queue.history or RecentQueueHistory())
-            )
+            yield add_spelling_hint(finding, name, _collect_job_names(queue.short_history))
         elif not is_exact:
             yield Note.create(
                 "unknown_run",

@@ -1,5 +1,6 @@
 """Findings about a queue's rates. Each is a predicate on the profile, and none hides another."""
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
@@ -140,7 +141,7 @@ def diagnose_failing(
         groups = group_failures([job for job in failures if job.job in ids] or failures)
         error = groups[0].reason if groups else rate.failures[0].error
         errors = outcomes.describe_errors(queue, groups, rate.age, commands)
-        completions = outcomes.describe_later_completions(queue.best_history, rate.age)
+        completions = outcomes.describe_later_completions(queue, rate.age)
         finding = finding.revise(
             summary=join_sentences(
                 f"{count:,} of the last {rate.finished:,} jobs failed after all attempts",
@@ -212,11 +213,10 @@ def diagnose_retrying(
     oldest = max(job.started or 0 for job in jobs)
     latest = (profile.outcomes or ())[:LATEST_ATTEMPTS]
     completions = sum(a.outcome == COMPLETED and a.ended < oldest + 60 for a in latest)
-    all_fail = (
-        profile.outcomes is not None
-        and len(jobs) >= MIN_PATTERN_JOBS
-        and completions <= len(latest) // LATEST_ATTEMPTS
-    )
+    all_fail = len(jobs) >= MIN_PATTERN_JOBS and completions <= len(latest) // LATEST_ATTEMPTS
+    if profile.outcomes is None:  # without a rate, only a streak counts
+        last_completion = min(history.completions, default=math.inf)
+        all_fail = sum((job.started or 0) < last_completion for job in jobs) >= MIN_LATEST_FAILURES
     if not all_fail and worst.attempts < EXCESSIVE_ATTEMPTS and (worst.due or 0) < DAY:
         return
     summary = (

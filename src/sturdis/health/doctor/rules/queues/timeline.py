@@ -57,7 +57,7 @@ def _iter_worker_events(
 
 
 def _iter_job_events(queue: QueueSamples) -> Iterator[tuple[float, str]]:
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     yield from _iter_first_and_last([failure.age for failure in history.failures], "failure")
     yield from _iter_first_and_last(list(history.stalls.values()), "stall")
     if start_ages := [job.started for job in history.active if job.started is not None]:
@@ -81,7 +81,7 @@ def has_steady_completions(queue: QueueSamples, activity: ServerActivity) -> boo
     If so, its event loop was not blocked. With several workers this cannot be determined, because
     the completions could come from a different worker.
     """
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     workers = activity.get_workers(queue.queue)
     events = history.all_events or history.events
     if len(workers) != 1 or not events:
@@ -106,7 +106,7 @@ def _is_steady(history: RecentQueueHistory, start: float, end: float) -> bool:
 
 def _find_lock_losses(queue: QueueSamples) -> list[tuple[float, float]]:
     """Return (start age, detection age) for each job that lost its lock."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     start_ages: dict[str, float] = {}
     periods = []
     for event in history.all_events or history.events:

@@ -93,7 +93,7 @@ def iter_queue_facts(queue: QueueSamples) -> Iterator[tuple[str, bool]]:
 def _iter_facts_by_kind(
     queue: QueueSamples, *, has_finding: bool, is_failing: bool
 ) -> Iterator[tuple[str, str, bool]]:
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     if queue.is_stuck and not has_finding:  # A finding would already include this.
         waiting = max(queue.after.waiting, queue.after.held)
         active_seconds = queue.standstill.busy
@@ -124,7 +124,7 @@ def _iter_facts_by_kind(
             if failed_count
             else "",
             f"the latest failure was {format_duration(age)} ago",
-            outcomes.describe_later_completions(history, age),
+            outcomes.describe_later_completions(queue, age),
         )
         yield "last_failure", fact, age < DAY and not is_failing
     if largest := job_sizes.get_largest_field(queue):
@@ -143,7 +143,7 @@ def _iter_facts_by_kind(
 
 def has_gone_quiet(queue: QueueSamples) -> bool:
     """Return whether no job has completed for much longer than the queue's own rate suggests."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     ages = sorted(history.completions)
     if len(ages) < MIN_PATTERN_JOBS:
         return False
@@ -203,7 +203,7 @@ def _median_gap(times: Sequence[float]) -> float:
 
 
 def _is_off_schedule(queue: QueueSamples) -> bool:
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     return any(_describe_scheduler(*scheduler, history)[1] for scheduler in queue.schedulers)
 
 
@@ -237,7 +237,7 @@ def iter_queue_concerns(activity: ServerActivity) -> Iterator[Concern]:
     """Yield concerns for queues that look unhealthy, even if they have no finding."""
     yield from replicas.iter_concerns(activity)
     for queue in activity.visible_queues:
-        history = queue.history or RecentQueueHistory()
+        history = queue.short_history
         longest_run = max((job.started or 0 for job in history.active), default=0)
         statuses = {
             "failures": _has_many_failures(queue),

@@ -13,7 +13,7 @@ from sturdis.health.doctor.attempts import (
 )
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
-from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
+from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import format_ids
 from sturdis.health.doctor.rules.clients.waiting import STUCK_JOBS_ADVICE
@@ -62,7 +62,7 @@ OUTLIER_FACTOR = 10
 
 def summarize_recent(queue: QueueSamples, max_age: float = RECENT_SECONDS) -> AttemptSummary:
     """Return the queue's attempts of the last `max_age` seconds."""
-    return summarize_attempts(queue.history or RecentQueueHistory(), max_age)
+    return summarize_attempts(queue.short_history, max_age)
 
 
 def find_looping_jobs(queue: QueueSamples) -> Counter[str]:
@@ -82,7 +82,7 @@ def find_looping_jobs(queue: QueueSamples) -> Counter[str]:
 def has_endless_jobs(queue: QueueSamples) -> bool:
     """Return whether jobs have looped far more often than any job that went on to complete."""
     looping = find_looping_jobs(queue)
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     return bool(looping) and max(looping.values()) > 2 * get_longest_completed_loop(history)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from sturdis.health.doctor.diagnosis import Concern, Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import DAY, HOUR, RecentQueueHistory
+from sturdis.health.doctor.history import DAY, HOUR
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
@@ -188,7 +188,7 @@ def _has_started_empty(activity: ServerActivity) -> bool:
 
 def _has_full_history(queue: QueueSamples) -> bool:
     """Return whether the sample reaches back to the queue's first job."""
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     first_jobs = (*(event.job for event in history.events), *(job.id for job in history.jobs))
     return not queue.after.counter or "1" in first_jobs
 
@@ -200,6 +200,6 @@ def _has_older_data(activity: ServerActivity) -> bool:
 
 
 def _get_oldest_data_age(queue: QueueSamples) -> float:
-    history = queue.history or RecentQueueHistory()
+    history = queue.short_history
     ages = (*(event.age for event in history.events[:1]), *(job.added for job in history.jobs))
     return max((age for age in ages if age is not None), default=0)
