@@ -107,7 +107,7 @@ def run_seed(seed: int) -> list[tuple[str, dict[str, Any], set[str]]]:
 def run(*arguments: str) -> bool:
     """Print each wrong result and the totals, and return whether the goals are met."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, nargs="+", default=range(1, 21))
+    parser.add_argument("--seeds", type=int, nargs="+", default=range(101, 121))
     parser.add_argument("--parallel", type=int, default=10)
     options = parser.parse_args(arguments)
     counts = Counter[str]()
