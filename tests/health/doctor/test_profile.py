@@ -12,6 +12,7 @@ from sturdis.health.doctor.compare import JobGroup
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.profile import COMPLETED, FAILED, RETRIED
+from sturdis.health.doctor.rules.queues import vitals
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.applications import FailedResults
 from sturdis.model.bullmq.events import Event
@@ -160,6 +161,19 @@ def test_backlog_is_a_finding_if_it_will_not_clear(arrivals, title):
 
     assert get_diagnosis_ids(server) == ["queue.backlog"] * bool(title)
     assert title is None or get_only_diagnosis(server).title == title
+
+
+def test_young_backlog_that_grows_in_batches_needs_attention():
+    events = [HistoryEvent(age, "waiting", f"{age}-{n}") for age in (40, 10) for n in range(80)]
+    events += [HistoryEvent(age, "active", f"old-{age}") for age in range(40)]
+    history = RecentQueueHistory(
+        sorted(events, key=lambda event: -event.age), waiting=[SampledJob("7", added=40)]
+    )
+    before = replace(HEALTHY_SAMPLE, counts={"waiting": 120, "active": 1})
+    samples = queue(before, replace(before, next_jobs=("8",)), history=history, seconds=2)
+    activity = make_running_server(queues=samples, clients=[WORKER]).activity
+
+    assert [concern.status for concern in vitals.iter_queue_concerns(activity)] == ["backlog"]
 
 
 def generate_jobs(rng, count, **data):

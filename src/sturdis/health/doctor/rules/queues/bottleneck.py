@@ -190,7 +190,9 @@ def _describe_capacity(
     if summary.has_events and average > 2 * seconds:
         seconds = average
         text += f", but the average attempt takes {format_precise_duration(average)}"
-    required_concurrency = arrival_rate * seconds
-    if required_concurrency > active + 1:
-        text += f", so keeping up requires a total concurrency of {required_concurrency:.0f}"
+    slots = arrival_rate * seconds
+    if slots > active + 1:
+        text += (
+            f", so keeping up requires a total concurrency of at least {slots:.0f}"
+        )
     return f"{text}."

@@ -71,7 +71,7 @@ class FailureRate(NamedTuple):
 
     @property
     def is_critical(self) -> bool:
-        """Whether most jobs failed."""
+        """Whether at least half of the jobs failed."""
         is_frequent = 100 * len(self.failures) >= CRITICAL_FAILURE_PERCENT * self.finished
         return is_frequent and len(self.failures) >= MIN_PATTERN_JOBS
 
@@ -124,7 +124,7 @@ def diagnose_failing(
     finding = Diagnosis.create(
         id="jobs.failing",
         severity=Severity.CRITICAL if rate.is_critical else Severity.SERIOUS,
-        title="most jobs are failing" if rate.is_critical else "many jobs are failing",
+        title="most jobs are failing" if 2 * count > rate.finished else "many jobs are failing",
         subject=queue.name,
         since=age_to_timestamp(activity, rate.failures[-1].ended),
     )

@@ -73,9 +73,8 @@ def iter_unusual_facts(
             for kind, fact, is_unusual in facts
             if is_unusual
         )
-        if queue.name not in troubled and _is_growing(queue):
-            before = queue.before.waiting
-            after = queue.after.waiting
+        before, after = queue.before.waiting, queue.after.waiting
+        if queue.name not in troubled and after > before and _is_growing(queue):
             growth = f"waiting jobs went from {before:,} to {after:,} during the sample"
             yield Note.create("growth", subject=queue.name, summary=growth)
         yield from (
@@ -212,9 +211,10 @@ def _is_growing(queue: QueueSamples) -> bool:
     after = queue.after
     if after.is_paused or queue.expected.allowed_wait is not None:
         return False
-    return after.waiting > max(MIN_BACKLOG_JOBS - 1, queue.before.waiting) and backlog.is_growing(
-        queue
-    )
+    # Batches can miss the sample, so a long wait counts too.
+    is_delayed = (queue.profile.oldest_wait or 0) >= backlog.MIN_BACKLOG_SECONDS
+    has_grown = after.waiting > queue.before.waiting or is_delayed
+    return after.waiting >= MIN_BACKLOG_JOBS and has_grown and backlog.is_growing(queue)
 
 
 def _find_matching_bugs(queue: QueueSamples) -> Iterator[str]:
