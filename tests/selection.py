@@ -1,6 +1,7 @@
 """A pytest plugin that leaves out what a run does not ask for: docs/decisions/tests.md#suites."""
 
 import os
+from collections import defaultdict
 
 import pytest
 
@@ -35,6 +36,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     counts = {}
     if is_quick or not THOROUGH:
         counts["thorough"] = _deselect(config, items, _marked("thorough"))
+        extra_ids = set() if is_by_name(config) else _find_extra_combinations(items)
+        counts["thorough"] += _deselect(config, items, lambda item: item.nodeid in extra_ids)
     if is_quick:
         counts["slow"] = _deselect(config, items, _marked("slow"))
     config.stash[LEFT_OUT] = counts
@@ -61,6 +64,25 @@ def _deselect(config: pytest.Config, items: list[pytest.Item], is_unwanted) -> i
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
     return len(deselected)
+
+
+def _find_extra_combinations(items: list[pytest.Item]) -> set[str]:
+    """Return the cases of `each_value` tests that only combine values which other cases have."""
+    cases_by_test = defaultdict(dict)
+    for item in filter(_marked("each_value"), items):
+        values = {(name, repr(value)) for name, value in item.callspec.params.items()}
+        cases_by_test[item.path, item.originalname][item.nodeid] = values
+    return {case for cases in cases_by_test.values() for case in find_extra_cases(cases)}
+
+
+def find_extra_cases(values_by_case: dict[str, set]) -> set[str]:
+    """Return the cases that are left once a few others cover every value."""
+    remaining = dict(values_by_case)
+    uncovered = set().union(*remaining.values())
+    while uncovered:
+        case = max(remaining, key=lambda case: len(remaining[case] & uncovered))
+        uncovered -= remaining.pop(case)
+    return set(remaining)
 
 
 def _waiting_for_their_turn(items: list[pytest.Item]) -> set[str]:

@@ -58,7 +58,7 @@ def test_picture_in_the_readme_shows_what_doctor_prints():
         problem, conclusion = re.match(
             r"(.* on demand\)\.) .*(To narrow down .* 1 problem)", text
         ).groups()
-        return re.sub(r"[\d.]+(s\b|(?=\s+other))", "…", f"{problem} {conclusion}").split()
+        return re.sub(r"<?[\d.]+(m?s\b|(?=\s+other))", "…", f"{problem} {conclusion}").split()
 
     documented = extract_words((ROOT / "docs/doctor.svg").read_text())
     assert "Fix:" in documented

@@ -1,11 +1,13 @@
 """Tests for test selection and for the summary of deselected tests."""
 
+import itertools
 import os
 import subprocess
 import sys
 
 import pytest
 
+from tests.selection import find_extra_cases
 from tests.tiers import ROOT
 
 pytestmark = [pytest.mark.pure, pytest.mark.slow]
@@ -49,3 +51,12 @@ def test_summary_names_what_was_left_out(tmp_path, options, thorough, passed, na
     ).stdout
     assert f"\n{passed} passed" in printed
     assert [kind for kind in (SLOW, EXHAUSTIVE) if f"not run: {kind};" in printed] == named
+
+
+@pytest.mark.parametrize("sizes", [(3,), (2, 2), (3, 4, 2)])
+def test_each_value_keeps_a_case_for_every_value(sizes):
+    cases = {str(case): {*enumerate(case)} for case in itertools.product(*map(range, sizes))}
+    selected = cases.keys() - find_extra_cases(cases)
+
+    assert set().union(*map(cases.get, selected)) == set().union(*cases.values())
+    assert len(selected) == max(sizes)

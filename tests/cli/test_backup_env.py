@@ -38,6 +38,7 @@ def start_command(stack, log, env, *args):
 @embedded
 @pytest.mark.parametrize("has_backup_variable", [True, False])
 @pytest.mark.parametrize("make_site", [StreamEnv, ExportsEnv])
+@pytest.mark.each_value
 def test_printed_commands_restore_a_flush(tmp_path, stack, make_site, has_backup_variable):
     site = make_site(tmp_path, stack)
     with site.backed_up():

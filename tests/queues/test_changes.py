@@ -86,6 +86,7 @@ CASES = [(change, initial_state) for change in CHANGED for initial_state in ("op
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("change", "found"), [*CASES, ("pause", "open"), ("resume", "paused")])
+@pytest.mark.each_value
 def test_queue_changes_match_bullmq_behavior(changed, change, found):
     conn, release = changed
     ours, theirs = make_queue_pair(change, found)

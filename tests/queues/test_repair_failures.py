@@ -92,6 +92,7 @@ def snapshot(conn):
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refused", "full", "broken"])
 @pytest.mark.parametrize("scene", SCENES)
+@pytest.mark.each_value
 def test_fix_and_undo_are_atomic(conn, tmp_path, scene, fault):
     fill, choices = SCENES[scene]
     fill(conn)

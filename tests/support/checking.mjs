@@ -49,8 +49,10 @@ const tasks = {
   },
 
   async tenants() {
-    const repeat = { pattern: '0 3 * * *' };
-    for (const jobId of ['north', 'south']) await open('mails').add('sync', {}, { jobId, repeat });
+    for (const jobId of ['north', 'south']) {
+      const repeat = { [isBull ? 'cron' : 'pattern']: '0 3 * * *' };
+      await open('mails').add('sync', {}, { jobId, repeat });
+    }
   },
 
   // Prints a value from the data of three jobs.

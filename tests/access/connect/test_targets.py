@@ -84,6 +84,7 @@ def servers(request, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", targets.parameters())
+@pytest.mark.each_value
 def test_command_covers_all_nodes_or_fails(servers, verb, tmp_path):
     kind, address, homes, default = servers
     default.call("CONFIG", "RESETSTAT")

@@ -35,6 +35,7 @@ def test_merged_prefixes_cover_all_others_without_overlap(prefixes, stem, tenant
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("policy", ["allkeys-lru", "noeviction"])
 @pytest.mark.parametrize(("free_mib", "connections"), [(8, 0), (46, 0), (50, 1)])
+@pytest.mark.each_value
 def test_frozen_backup_process_does_not_fill_the_server(tmp_path, policy, free_mib, connections):
     with start_server(tmp_path / "live", "--maxmemory-policy", policy) as server:
         seed_jobs(server, "mails", 20)

@@ -19,7 +19,7 @@ pytestmark = [
     ("seed", "incidents"),
     [
         (0, 2),
-        (1, 2),
+        pytest.param(1, 2, marks=pytest.mark.thorough),
         *(pytest.param(seed, len(INCIDENTS), marks=pytest.mark.thorough) for seed in range(1, 9)),
     ],
 )

@@ -111,6 +111,7 @@ def backup_env(request, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("backup_env", KINDS, indirect=True)
 @pytest.mark.parametrize(("accident", "has_unfinished", "lost"), TABLE)
+@pytest.mark.each_value
 def test_only_unfinished_jobs_are_lost(backup_env, accident, has_unfinished, lost):
     backup_env.server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
     saved = backup_env.save()
@@ -152,6 +153,7 @@ def test_older_libraries_report_the_same_losses(backup_env, package):
 @pytest.mark.slow
 @pytest.mark.parametrize("backup_env", KINDS, indirect=True)
 @pytest.mark.parametrize(("call", "lost"), [(drain, 5), (remove, 0), (clean, 0)])
+@pytest.mark.each_value
 def test_detects_losses_while_the_backup_process_was_stopped(backup_env, call, lost):
     with backup_env.backed_up():
         backup_env.app(add_unfinished_jobs("mails"))

@@ -135,6 +135,7 @@ def test_flush_of_bull_is_one_loss(backup_env, seed):
 
 @both_kinds
 @pytest.mark.parametrize("kind", ["flush", "obliterate", "clean"])
+@pytest.mark.each_value
 def test_failed_jobs_are_offered_without_an_alert(backup_env, kind):
     calls = {"obliterate": "obliterate()", "clean": "clean(0, 0, 'failed')"}
     backup_env.app(FAIL)

@@ -68,6 +68,7 @@ def test_routine_check_sends_no_request_after_a_timeout(service, fault):
 @pytest.mark.parametrize(
     ("fault", "recovers"), [("refusing", True), ("hanging", True), ("hanging", False)]
 )
+@pytest.mark.each_value
 def test_stop_stores_buffered_writes_or_fails(tmp_path, service, options, fault, recovers):
     location = f"s3://{BUCKET}/{tmp_path.name}"
     with start_server(tmp_path / "live", *SETTINGS) as server:

@@ -194,6 +194,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("kind", "package", "seed"), CASES)
+@pytest.mark.each_value
 def test_flush_loses_no_more_than_status_reported(kind, package, seed, tmp_path):
     rng = random.Random(seed)  # noqa: S311
     last_fault = FAULTS[seed % len(FAULTS)]

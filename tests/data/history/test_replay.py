@@ -49,6 +49,7 @@ def describe_queue(server, name):
 @pytest.mark.parametrize(
     "package", ["bullmq", "bullmq-5", "bullmq-4", "bullmq-3", "bull-4", "bull"]
 )
+@pytest.mark.each_value
 def test_copies_equal_the_jobs_that_the_library_adds(env, package, is_paused):
     variants = [{}, {"lifo": True}, {"priority": 3}, {"priority": 1}, {"jobId": "order-7"}]
     if package in ("bullmq", "bullmq-5"):

@@ -63,6 +63,7 @@ def test_restores_after_an_empty_restart_and_reports_it(backup_env):
 @pytest.mark.parametrize(
     "package", ["bullmq", pytest.param("bull", marks=pytest.mark.tier("older-bullmq"))]
 )
+@pytest.mark.each_value
 def test_restores_after_an_outage_behind_a_load_balancer(backup_env, package):
     backup_env.app(build_add_script("reports", 5), package)
     with CuttableProxy(backup_env.server.port) as proxy:

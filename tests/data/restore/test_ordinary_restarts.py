@@ -116,6 +116,7 @@ def test_withheld_jobs_stay_withheld_after_the_next_restart(backup_env):
 
 
 @pytest.mark.parametrize("package", ["bullmq", "bull"])
+@pytest.mark.each_value
 def test_recognizes_its_own_snapshot_without_a_job_in_every_database(backup_env, package):
     backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1), package)
     saved = backup_env.save()
@@ -147,6 +148,7 @@ def test_does_not_restore_into_snapshot_of_another_server(backup_env):
 
 
 @pytest.mark.parametrize("is_empty", [True, False])
+@pytest.mark.each_value
 def test_restores_into_replacement_server_only_if_empty(backup_env, is_empty):
     backup_env.plant("mails", 9)
     with start_server(backup_env.folder / "new", *SETTINGS) as new, patient_backup(backup_env):

@@ -340,6 +340,7 @@ class ReplyDroppingProxy(TcpProxy):
 @pytest.mark.slow
 @languages
 @pytest.mark.parametrize("fault", ["stall", "dead connection", "restart"])
+@pytest.mark.each_value
 def test_add_whose_reply_is_lost_stores_one_job(language, fault, tmp_path):
     durable = ("--appendonly", "yes", "--appendfsync", "always")
     with contextlib.ExitStack() as stack:

@@ -143,6 +143,7 @@ def count_after_restart(folder: Path, kind: Kind, how: str, act: Callable[[Serve
 @pytest.mark.parametrize(
     ("kind", "how"), [*((kind, "terminate") for kind in KINDS), ("stock", "kill"), ("file", "kill")]
 )
+@pytest.mark.each_value
 def test_following_advice_never_loses_data(tmp_path, kind, how):
     without = count_after_restart(tmp_path / "without", KINDS[kind], how, lambda _server: None)
     assert without or how == "kill" or kind == "cache", "or this test proves nothing"

@@ -118,6 +118,7 @@ def test_flush_alert_uses_backup_count_and_has_working_restore_command(site):
 
 @in_both_modes
 @pytest.mark.parametrize("checks_before_restore", [0, 1])
+@pytest.mark.each_value
 def test_restart_with_automatic_restore_sends_one_alert(site, checks_before_restore):
     with site.open_watcher() as watcher:
         with site.suspend_backup():
@@ -138,6 +139,7 @@ def test_restart_with_automatic_restore_sends_one_alert(site, checks_before_rest
 
 @in_both_modes
 @pytest.mark.parametrize("is_restored", [True, False])
+@pytest.mark.each_value
 def test_reports_the_end_of_a_flush_everywhere(site, is_restored):
     site.server.call("FLUSHALL")
     site.plant("mails", 1)
@@ -165,6 +167,7 @@ def test_reports_the_end_of_a_flush_everywhere(site, is_restored):
 
 @in_both_modes
 @pytest.mark.parametrize("checks_before_restore", [1, 2])
+@pytest.mark.each_value
 def test_loss_stays_open_until_the_pause_of_its_restore_has_ended(site, checks_before_restore):
     site.server.call("FLUSHALL")
     site.plant("mails", 1)

@@ -15,6 +15,7 @@ from sturdis.data.archive.exports.review import screening
 from sturdis.data.archive.exports.review.period import Period
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.ledger import table
+from tests.selection import THOROUGH
 from tests.support.backup_sites import ExportsEnv, build_add_script, build_finish_script
 from tests.support.journals import node_application
 
@@ -69,7 +70,7 @@ def read_losses(env, *, is_screened):
     return [(loss.kind, loss.counts) for loss in findings.losses], lags
 
 
-@pytest.mark.parametrize("seed", range(2 * len(DELETIONS)))
+@pytest.mark.parametrize("seed", range((2 if THOROUGH else 1) * len(DELETIONS)))
 def test_result_is_the_same_as_with_all_jobs(env, seed):
     generator = random.Random(seed)  # noqa: S311  no secret
     deletion = DELETIONS[seed % len(DELETIONS)]

@@ -551,6 +551,7 @@ def run_at_once(env, app, read_lock, options):
     ("key", "outcome"),
     [("id: 'digest', ttl: 36e5", "skipped"), ("id: 'digest'", "paused"), ("id: 'other'", "back")],
 )
+@pytest.mark.each_value
 def test_debounced_job_never_runs_after_an_unread_successor(site, deletion, key, outcome):
     env, app, _read_lock = site
     app(add(1, DEBOUNCED) + add(12, LATER))
@@ -572,6 +573,7 @@ def test_debounced_job_never_runs_after_an_unread_successor(site, deletion, key,
     ("key", "outcome"),
     [("id: 'digest', ttl: 36e5", "skipped"), ("id: 'digest'", "paused"), ("id: 'other'", "back")],
 )
+@pytest.mark.each_value
 def test_notices_a_successor_that_ends_before_the_loss_is_read(site, deletion, key, outcome):
     env, app, read_lock = site
     app(add(1, "{ delay: 36e5, deduplication: { id: 'digest', replace: true } }") + add(12, LATER))

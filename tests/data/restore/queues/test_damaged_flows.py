@@ -28,6 +28,7 @@ def backup_env(request, tmp_path):
 
 @pytest.mark.parametrize("completed", [0, 1])
 @pytest.mark.parametrize("evicted", [WAITING_PARENTS, "bull:parts:c", "bull:reports:report"])
+@pytest.mark.each_value
 def test_parent_whose_children_were_never_saved_is_reported_as_stuck(
     backup_env, evicted, completed
 ):

@@ -17,6 +17,7 @@ def env(request, tmp_path):
 
 
 @pytest.mark.parametrize("added", [0, 1], ids=["no-stream", "new-stream"])
+@pytest.mark.each_value
 def test_restore_pauses_the_queue_because_the_missing_jobs_may_have_run(env, added):
     env.app(build_add_script("mails", 20))
     with env.backed_up():

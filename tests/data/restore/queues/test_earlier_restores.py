@@ -55,6 +55,7 @@ def count_waiting_jobs(backup_env):
     ("package", "how"), [("bullmq", "restart"), pytest.param("bull", "flush", marks=BULL.marks)]
 )
 @pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.each_value
 def test_restored_jobs_that_ran_unobserved_are_not_repeated(backup_env, package, how, is_resumed):
     backup_env.app(build_add_script("mails", 5) + DELAYED_JOBS, package)
     lose_everything(backup_env)
@@ -192,6 +193,7 @@ def test_queue_is_paused_if_an_earlier_restore_could_leave_no_receipt(backup_env
 
 
 @pytest.mark.parametrize("how", ["flush", "restart"])
+@pytest.mark.each_value
 def test_queue_is_paused_if_a_restore_without_a_receipt_can_have_been_erased(backup_env, how):
     backup_env.plant("mails", 5)
     lose_everything(backup_env)
@@ -206,6 +208,7 @@ def test_queue_is_paused_if_a_restore_without_a_receipt_can_have_been_erased(bac
 
 
 @pytest.mark.parametrize("how", ["reset", "reset before the flush", "hidden"])
+@pytest.mark.each_value
 def test_queue_is_paused_if_the_statistics_cannot_rule_out_another_flush(backup_env, how):
     if how == "reset before the flush" and isinstance(backup_env, StreamEnv):
         backup_env.server.call("FLUSHALL")  # this mode compares only the flush counts

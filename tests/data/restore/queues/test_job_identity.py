@@ -216,6 +216,7 @@ def test_parent_never_gets_the_result_of_another_job_with_its_childs_id(env):
 @pytest.mark.parametrize(
     ("clock_lag_ms", "is_recorded"), [(0, False), (500, False), (500, True), (60_000, True)]
 )
+@pytest.mark.each_value
 def test_parent_does_not_get_the_result_of_a_job_that_ended_as_it_was_added(
     env, clock_lag_ms, is_recorded
 ):
@@ -333,6 +334,7 @@ HOLDING_STEPS = {
         ("postpone", ["owner", "held"]),
     ],
 )
+@pytest.mark.each_value
 def test_held_job_is_restored_only_until_it_is_released(env, steps, expected):
     env.plant("other", 20)
     env.app(HOLDING_SETUP + HOLDING_STEPS["add"] + HOLDING_STEPS["start"])

@@ -59,6 +59,7 @@ def test_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(backu
 
 @pytest.mark.parametrize("has_lost_hash", [False, True])
 @pytest.mark.parametrize("sequel", ["nothing", "overwrite", "repair", "repair and undo", "run"])
+@pytest.mark.each_value
 def test_job_whose_list_was_evicted_is_lost_until_it_is_requeued(backup_env, has_lost_hash, sequel):
     call = backup_env.server.call
     options = "{ removeOnComplete: true }"
@@ -120,6 +121,7 @@ def test_status_mentions_orphans_that_remain_after_an_eviction_is_restored(backu
 
 @pytest.mark.parametrize("is_closed", [False, True])
 @pytest.mark.parametrize("remedy", ["restore", "repair", "accept"])
+@pytest.mark.each_value
 def test_loss_of_an_older_version_is_open_while_its_jobs_are_orphaned(
     backup_env, is_closed, remedy
 ):
@@ -273,6 +275,7 @@ def test_repair_closes_a_loss_in_another_database(backup_env):
 )
 @pytest.mark.parametrize("first", ["set", "hashes"])
 @pytest.mark.parametrize("second", ["set", "hashes", "drain"])
+@pytest.mark.each_value
 def test_restored_jobs_that_are_lost_again_before_the_next_export_are_a_new_loss(
     backup_env, package, first, second
 ):

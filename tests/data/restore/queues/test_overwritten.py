@@ -102,6 +102,7 @@ def test_job_that_was_restored_and_ran_before_its_loss_was_recorded_is_not_repea
 @pytest.mark.parametrize("has_journal", [False, True])
 @pytest.mark.parametrize("has_lost_events", [False, True])
 @pytest.mark.parametrize("completed", [0, 1])
+@pytest.mark.each_value
 def test_restores_a_job_that_is_overwritten_just_after_an_export_has_read_it(
     backup_env, has_journal, has_lost_events, completed
 ):
@@ -233,6 +234,7 @@ COMPLETE_JOB = (
     ],
     indirect=["backup_env"],
 )
+@pytest.mark.each_value
 def test_restores_a_new_job_that_is_removed_in_place_of_an_older_job(
     backup_env, package, remover, is_interrupted, runs_without_data
 ):

@@ -91,6 +91,7 @@ def has_next_job(backup_env, scheduler):
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.each_value
 def test_every_job_runs_once_after_an_eviction(backup_env, seed):
     run_app(backup_env, "add")
     keys = sorted(backup_env.server.call("KEYS", "bull:*"))
@@ -174,6 +175,7 @@ def test_status_fails_while_a_restored_parent_can_never_run(backup_env):
 @pytest.mark.parametrize(
     ("options", "expected"), [((), ["held"]), (("--rerun-active",), ["first", "held"])]
 )
+@pytest.mark.each_value
 def test_job_that_was_held_back_is_restored(backup_env, options, expected):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(build_node_command(backup_env, "hold"), **pipes) as holding:

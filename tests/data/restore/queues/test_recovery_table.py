@@ -194,6 +194,7 @@ def run_checked(*args, status=0):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("accident", "source"), TABLE)
+@pytest.mark.each_value
 def test_restored_queues_match_a_server_without_the_loss(twins, tmp_path, accident, source):
     twins.begin()
     twins.run(BEFORE)

@@ -90,6 +90,7 @@ def build_early_jobs(fate):
         pytest.param("bull", "obliterate", 3, marks=NEEDS_BULL),
     ],
 )
+@pytest.mark.each_value
 def test_jobs_that_did_not_run_come_back(backup_env, package, how, new_jobs, is_resumed):
     choices = random.Random(f"{type(backup_env).__name__} {package} {how} {new_jobs} {is_resumed}")  # noqa: S311
     ran = choices.randrange(4)
@@ -129,6 +130,7 @@ def test_jobs_that_did_not_run_come_back(backup_env, package, how, new_jobs, is_
 
 @pytest.mark.parametrize("package", ["bullmq", pytest.param("bull", marks=NEEDS_BULL)])
 @pytest.mark.parametrize("ran", [3, JOBS])
+@pytest.mark.each_value
 def test_jobs_that_ran_are_no_loss(backup_env, package, ran):
     backup_env.app(ADD_JOBS, package)
     lose_everything(backup_env)
@@ -149,6 +151,7 @@ def test_jobs_that_ran_are_no_loss(backup_env, package, ran):
 
 @pytest.mark.parametrize("ran", [0, 2, JOBS])
 @pytest.mark.parametrize("fate", ["drained", "removed", "kept"])
+@pytest.mark.each_value
 def test_events_of_other_jobs_with_the_same_ids_are_ignored(backup_env, fate, ran):
     backup_env.app(ADD_JOBS)
     lose_everything(backup_env)
@@ -205,6 +208,7 @@ def test_jobs_that_are_not_due_come_back_without_again(backup_env):
 
 
 @pytest.mark.parametrize("package", ["bullmq", pytest.param("bull", marks=NEEDS_BULL)])
+@pytest.mark.each_value
 def test_loss_stays_open_while_its_jobs_are_skipped(backup_env, package):
     backup_env.app(ADD_JOBS, package)
     lose_everything(backup_env)
@@ -223,6 +227,7 @@ def test_loss_stays_open_while_its_jobs_are_skipped(backup_env, package):
     ("package", "is_resumed"),
     [("bullmq", False), ("bullmq", True), pytest.param("bull", False, marks=NEEDS_BULL)],
 )
+@pytest.mark.each_value
 def test_jobs_that_run_after_the_second_restore_close_the_loss(backup_env, package, is_resumed):
     backup_env.app(ADD_JOBS, package)
     lose_everything(backup_env)
@@ -252,6 +257,7 @@ def test_bull_jobs_whose_ids_were_all_reused_are_a_possible_loss(backup_env):
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.each_value
 def test_intact_queues_are_not_restored_again_with_a_deleted_one(backup_env, is_resumed):
     add_flow(backup_env)
     backup_env.app(

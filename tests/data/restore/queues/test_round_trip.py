@@ -47,7 +47,8 @@ def make_cases(trials, *marks):
     "trial",
     [
         *make_cases(MAIN),
-        *make_cases(OTHERS, pytest.mark.slow),
+        *make_cases(OTHERS[::2], pytest.mark.slow),
+        *make_cases(OTHERS[1::2], pytest.mark.thorough),
         *make_cases(OLDER, pytest.mark.slow, pytest.mark.tier("older-bullmq")),
     ],
 )

@@ -201,6 +201,7 @@ def test_restored_bull_jobs_that_run_unobserved_are_not_lost_again(backup_env, h
 @pytest.mark.parametrize("has_other_jobs", [False, True])
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("completed", [0, 3])
+@pytest.mark.each_value
 def test_bull_jobs_that_are_emptied_unobserved_are_a_possible_loss(
     backup_env, has_other_jobs, is_restored, completed
 ):

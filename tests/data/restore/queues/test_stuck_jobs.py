@@ -44,6 +44,7 @@ def resume_backup(backup_env, *, has_gap):
 
 @pytest.mark.parametrize("has_gap", [False, True])
 @pytest.mark.parametrize("sequel", ["nothing", "overwrite", "restore", "repair", "repair and run"])
+@pytest.mark.each_value
 def test_orphans_are_lost_until_they_are_requeued(backup_env, sequel, has_gap):
     call = backup_env.server.call
     backup_env.app(OLD_JOBS + build_add_script("mails", 2))
@@ -96,6 +97,7 @@ def test_undoing_a_repair_makes_its_jobs_lost_again(backup_env, is_closed):
 @pytest.mark.parametrize("package", ["bullmq", BULL])
 @pytest.mark.parametrize("has_marks", [False, True], ids=["0.6.0", "current"])
 @pytest.mark.parametrize("undo", ["followed", "in a gap", "rollback"])
+@pytest.mark.each_value
 def test_repair_that_is_undone_in_any_way_is_a_loss(backup_env, package, has_marks, undo):
     call = backup_env.server.call
     backup_env.app(OLD_JOBS + build_add_script("mails", 3), package)
@@ -183,6 +185,7 @@ def test_undoing_the_release_of_a_parent_is_no_loss(backup_env):
 
 @pytest.mark.parametrize("is_newest_first", [False, True])
 @pytest.mark.parametrize("accident", ["flush", "restart", "obliterate"])
+@pytest.mark.each_value
 def test_orphans_stay_in_their_own_loss_after_another(backup_env, accident, is_newest_first):
     backup_env.app(OLD_JOBS + build_add_script("mails", 2))
     with backup_env.backed_up():
@@ -225,6 +228,7 @@ def test_restore_skips_orphans_that_were_requeued_and_ran_without_a_backup(backu
 
 @pytest.mark.parametrize("has_gap", [False, True])
 @pytest.mark.parametrize("keys", [[CHILDREN], [WAITING_PARENTS], [CHILDREN, WAITING_PARENTS]])
+@pytest.mark.each_value
 def test_parent_is_lost_until_its_children_can_release_it(backup_env, keys, has_gap):
     add_flow(backup_env, completed=1)
     with backup_env.backed_up():

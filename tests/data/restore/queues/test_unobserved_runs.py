@@ -44,6 +44,7 @@ def backup_env(request, tmp_path):
 @pytest.mark.parametrize("package", ["bullmq", BULL])
 @pytest.mark.parametrize("cause", ["flush", "restart"])
 @pytest.mark.parametrize("resyncs", [False, True])
+@pytest.mark.each_value
 def test_jobs_that_are_lost_in_a_gap_may_have_run(backup_env, package, cause, resyncs):
     backup_env.app(build_add_script("mails", 5) + "await add('mails', { delay: 36e5 });", package)
     with backup_env.backed_up():
@@ -132,6 +133,7 @@ def backing_up_through(backup_env, port):
 
 @pytest.mark.parametrize("backup_env", [StreamEnv, JournalEnv], indirect=True)
 @pytest.mark.parametrize("package", ["bullmq", BULL])
+@pytest.mark.each_value
 def test_jobs_may_have_run_if_the_network_was_cut_before_a_restart(backup_env, package):
     backup_env.app(build_add_script("mails", 5), package)
     with (
