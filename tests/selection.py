@@ -1,6 +1,7 @@
 """A pytest plugin that leaves out what a run does not ask for: docs/decisions/tests.md#suites."""
 
 import os
+import zlib
 from collections import defaultdict
 
 import pytest
@@ -36,7 +37,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     counts = {}
     if is_quick or not THOROUGH:
         counts["thorough"] = _deselect(config, items, _marked("thorough"))
-        extra_ids = set() if is_by_name(config) else _find_extra_combinations(items)
+        extra_ids = set() if is_by_name(config) else _find_extra_ids(items)
         counts["thorough"] += _deselect(config, items, lambda item: item.nodeid in extra_ids)
     if is_quick:
         counts["slow"] = _deselect(config, items, _marked("slow"))
@@ -66,13 +67,29 @@ def _deselect(config: pytest.Config, items: list[pytest.Item], is_unwanted) -> i
     return len(deselected)
 
 
-def _find_extra_combinations(items: list[pytest.Item]) -> set[str]:
-    """Return the cases of `each_value` tests that only combine values which other cases have."""
-    cases_by_test = defaultdict(dict)
-    for item in filter(_marked("each_value"), items):
-        values = {(name, repr(value)) for name, value in item.callspec.params.items()}
-        cases_by_test[item.path, item.originalname][item.nodeid] = values
-    return {case for cases in cases_by_test.values() for case in find_extra_cases(cases)}
+def _find_extra_ids(items: list[pytest.Item]) -> set[str]:
+    """Return the cases of `each_value` and `every_other` tests that need THOROUGH=1."""
+    extra_ids = set()
+    for cases in _group_cases(items, "each_value"):
+        extra_ids |= find_extra_cases(
+            {
+                case.nodeid: {(name, repr(value)) for name, value in case.callspec.params.items()}
+                for case in cases
+            }
+        )
+    for cases in _group_cases(items, "every_other"):
+        # The quick suite keeps its cases. The start varies, so that no backup mode is favored.
+        slow_cases = [*filter(_marked("slow"), cases)] or cases
+        start = zlib.crc32(cases[0].originalname.encode()) % 2 if len(slow_cases) % 2 == 0 else 1
+        extra_ids |= {case.nodeid for case in slow_cases[start::2]}
+    return extra_ids
+
+
+def _group_cases(items: list[pytest.Item], mark: str) -> list[list[pytest.Item]]:
+    cases_by_test = defaultdict(list)
+    for item in filter(_marked(mark), items):
+        cases_by_test[item.path, item.originalname].append(item)
+    return [*cases_by_test.values()]
 
 
 def find_extra_cases(values_by_case: dict[str, set]) -> set[str]:

@@ -146,6 +146,7 @@ def iter_seed_params():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "row"), [*iter_seed_params()])
+@pytest.mark.every_other
 def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
     free = random.Random(seed).randrange(1_500_000, 4_500_000)  # noqa: S311
     with start_filled_server(home / "data", row, seed) as server, Meter(server.port) as meter:
@@ -208,6 +209,7 @@ def iter_live_seed_params():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "row"), [*iter_live_seed_params()])
+@pytest.mark.every_other
 def test_concurrent_backup_and_commands_do_not_disturb_application(seed, row, home):
     rng = random.Random(seed)  # noqa: S311
     free = rng.randrange(3_000_000, 9_000_000)

@@ -76,7 +76,9 @@ class Cluster:
     def apply(self, *objects: dict[str, Any], namespace: str = "default") -> None:
         """Create or change objects."""
         listed = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
-        self.kubectl("apply", "-n", namespace, "-f", "-", given=json.dumps(listed))
+        # After a new CRD, a busy API server needs longer than kubectl's 32s to build its schema.
+        patience = "--request-timeout=100s"
+        self.kubectl("apply", patience, "-n", namespace, "-f", "-", given=json.dumps(listed))
 
     def delete_pods(self, namespace: str, *args: str) -> None:
         """Run `kubectl delete pod`, and wait until each named pod is gone or has been replaced.

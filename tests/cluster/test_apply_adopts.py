@@ -163,6 +163,7 @@ def test_apply_waits_while_service_has_no_endpoint(applying):
         )
 
 
+@pytest.mark.thorough
 def test_ctrl_c_shows_step_and_how_to_resume(applying):
     deploy_manually(applying, size="2Gi", clusterIP="None")
     finalizers = json.dumps({"metadata": {"finalizers": ["example.com/kept"]}})

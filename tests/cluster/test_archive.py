@@ -52,6 +52,7 @@ def archived(
         yield deployment
 
 
+@pytest.mark.every_other
 def test_restores_jobs_after_the_claim_is_deleted(archived: RunningDeployment):
     store = archived.spec.archive.store
     assert store

@@ -76,6 +76,7 @@ def test_healthy_deployment_has_no_findings(running):
     assert "no problems" in output or "persistence.fsync" in output
 
 
+@pytest.mark.thorough
 def test_manual_setting_is_reported_with_an_undo_command(changed, tmp_path):
     redis(changed, "config", "set", "maxmemory-policy", "allkeys-lru", "timeout", "600")
     redis(changed, "config", "set", "appendonly", "no")

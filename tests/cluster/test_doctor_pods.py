@@ -137,6 +137,7 @@ def test_reports_exceeded_startup_timeout(cluster, tmp_path):
         assert "pod.crash" not in report.ids
 
 
+@pytest.mark.thorough
 def test_pod_that_fits_no_node_shows_resource(cluster, tmp_path):
     with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         patch_container(

@@ -21,6 +21,7 @@ KEYS = ("password", "exporter-password", "sturdis-password")
 
 
 @pytest.mark.parametrize("profile", ["full", "plain"])
+@pytest.mark.every_other
 def test_release_passes_verify_and_grows_as_advised(cluster, namespace, tmp_path, profile):
     release = GrowRunner(cluster, namespace, tmp_path)
     spec = tmp_path / "sturdis.yaml"

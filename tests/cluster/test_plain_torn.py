@@ -61,7 +61,8 @@ def deploy_as_old_version(applying):
     applying.cluster.wait_ready(applying.namespace, POD)
 
 
-@pytest.mark.parametrize("profile", [pytest.param("plain", marks=pytest.mark.thorough), "full"])
+@pytest.mark.thorough
+@pytest.mark.parametrize("profile", ["plain", "full"])
 def test_apply_rewrites_aof_with_open_transaction(cluster, namespace, tmp_path, profile):
     applying = ApplyRunner(cluster, namespace, tmp_path)
     deployed = RunningDeployment(cluster, namespace, applying.spec(profile="plain"))

@@ -58,6 +58,7 @@ def run_block(block: str, folder: Path, redis: FaultyDeployment) -> None:
     [("full", "sturdis repair"), ("plain", "reading the append only file")],
     ids=["full", "plain"],
 )
+@pytest.mark.every_other
 def test_documented_repair_of_a_claim_works(cluster, tmp_path, report_metrics, profile, logged):
     examples = tmp_path / "examples"
     examples.mkdir()

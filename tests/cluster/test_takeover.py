@@ -256,6 +256,7 @@ class Takeover:
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.every_other
 def test_takeover_succeeds_or_fails_with_working_advice(
     case, cluster, namespace, home, report_metrics
 ):

@@ -74,6 +74,7 @@ def digest(applying: ApplyRunner) -> str:
 
 
 @pytest.mark.parametrize("new", [REDIS_8, VALKEY])
+@pytest.mark.every_other
 def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
     set_image(applying, REDIS_7)
     applying.apply()

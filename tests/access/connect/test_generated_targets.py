@@ -95,6 +95,7 @@ WHOLE_SERVER_COMMANDS = re.compile(r"\bsaved-jobs\.jsonl")
         ("redis://{endpoint}/{db}", "STURDIS_TARGET", 0),
     ],
 )
+@pytest.mark.every_other
 def test_suggested_commands_keep_server_and_database(server, tmp_path, template, variable, db):
     socket = server.call("CONFIG", "GET", "unixsocket")[1].decode()
     url = template.format(endpoint=f"{LOOPBACK}:{server.port}", socket=socket, db=db)

@@ -143,6 +143,7 @@ def run_suggested_command(target, command):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ARCHIVED)
+@pytest.mark.every_other
 def test_restore_commands_from_watch_doctor_and_status_work(kind, tmp_path):
     store = str(tmp_path / "store")
     with kind(tmp_path) as target, target.started("archive run", store) as archiver:
@@ -175,6 +176,7 @@ def test_restore_commands_from_watch_doctor_and_status_work(kind, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*ARCHIVED, with_redis_cluster])
+@pytest.mark.every_other
 def test_suggested_commands_run_successfully(kind, tmp_path):
     with kind(tmp_path) as target:
         add_jobs(target)

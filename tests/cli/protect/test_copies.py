@@ -179,6 +179,7 @@ def test_pauses_what_it_restores_into_an_older_snapshot_under_another_name(creat
 
 @pytest.mark.parametrize("exports", [False, pytest.param(True, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("evidence", ["jobs", "volume"])
+@pytest.mark.every_other
 def test_production_takes_its_backup_back_after_a_reboot(create, store, evidence):
     production = create("production", STURDIS_AUTO_RESTORE="false", STURDIS_MAX_UNOBSERVED="")
     if evidence == "volume":
@@ -217,6 +218,7 @@ def test_restores_without_a_pause_after_a_reboot_that_keeps_the_volume(create, s
 
 
 @pytest.mark.parametrize("exports", [False, True])
+@pytest.mark.every_other
 def test_provisional_owner_prunes_nothing_until_it_is_confirmed(create, store):
     production = create("production")
     jobs = start_with_jobs(production, store)

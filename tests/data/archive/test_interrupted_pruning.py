@@ -72,6 +72,7 @@ def build_history(env, rng, flush_period):
 
 
 @pytest.mark.parametrize(("seed", "flush_period"), [(1, None), (2, 1), (3, 2)])
+@pytest.mark.every_other
 def test_interrupted_prune_keeps_what_a_complete_prune_keeps(tmp_path, seed, flush_period):
     with ExitStack() as stack:
         env = StreamEnv(tmp_path, stack)

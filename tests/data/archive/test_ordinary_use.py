@@ -58,6 +58,7 @@ def build_batch_script(name, rng):
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.every_other
 def test_temporary_queues_do_not_alert(backup_env, seed):
     rng = random.Random(seed)  # noqa: S311
     backup_env.app(

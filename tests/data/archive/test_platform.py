@@ -173,6 +173,7 @@ def test_unexpected_error_in_the_journal_ends_the_backup_process(backup_env):
 @pytest.mark.tier("node")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [(), ("--exports",)])
+@pytest.mark.every_other
 def test_documented_rule_reports_each_loss_but_no_intended_drain(backup_env, kind, tmp_path):
     manual = (tiers.ROOT / "docs/backup.md").read_text()
     (spec,) = re.findall(r"(?s)```yaml\n(.*?)```", manual)

@@ -146,6 +146,7 @@ def test_restore_test_passes_only_for_valid_backup(pod):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES[::3])
+@pytest.mark.every_other
 def test_restore_test_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_path):
     shell = shells.shell(shell_name, server, tmp_path / "image", client=True)
     pod = Pod(shell, tmp_path, Spec(archive=Archive(store="s3://any/place")))

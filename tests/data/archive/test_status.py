@@ -279,6 +279,7 @@ def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_pa
 @embedded
 @pytest.mark.slow
 @pytest.mark.xdist_group("waits three minutes")
+@pytest.mark.thorough
 def test_encrypted_backup_process_does_not_stop_a_plain_one(server, store, tmp_path):
     (tmp_path / "key").write_text(f"{x25519.Identity.generate()}\n")
     with archiving(server, store) as first:

@@ -226,6 +226,7 @@ FAULTS = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.every_other
 def test_status_passes_exactly_when_a_restore_gives_every_job(seed, tmp_path):
     with closing(Site(tmp_path, seed)) as backup_env:
         backup_env.start_archiver()

@@ -98,6 +98,7 @@ def check_history(env, planned, record):
     ("package", "seed"),
     [("bullmq", 1), ("bullmq", 2), ("bullmq-3", 3), ("bullmq-5", 4), ("bull", 5), ("bull-4", 6)],
 )
+@pytest.mark.every_other
 def test_history_equals_the_record_in_replication_mode(env, package, seed):
     planned, record = run_program(env, package, random.Random(seed))  # noqa: S311  no secret
     assert any(

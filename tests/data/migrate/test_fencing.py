@@ -46,6 +46,7 @@ def run_app(server, package, code):
     ("package", "persistence"),
     [*((name, "aof") for name in PACKAGES[1:]), *(("bullmq", name) for name in PERSISTENCE)],
 )
+@pytest.mark.every_other
 def test_old_server_runs_no_job_after_a_crash(package, persistence, tmp_path):
     settings = (*NO_SYNC_DELAY, *PERSISTENCE[persistence])
     with (
@@ -73,6 +74,7 @@ def test_old_server_runs_no_job_after_a_crash(package, persistence, tmp_path):
 
 
 @pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.every_other
 def test_rollback_resumes_only_the_queues_that_the_migration_paused(package, tmp_path):
     def read_queues(server):
         keys = sorted(set(server.call("KEYS", "bull:*")) - set(server.call("KEYS", "*:id")))

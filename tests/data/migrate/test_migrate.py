@@ -65,6 +65,7 @@ def make_case(source: str, target: str, language: str, *more: pytest.MarkDecorat
         make_case("valkey-9.1", "valkey-8.1", "python", pytest.mark.slow),
     ],
 )
+@pytest.mark.every_other
 def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, language, tmp_path):
     log = tmp_path / "log"
     with (

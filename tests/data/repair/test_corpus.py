@@ -48,6 +48,7 @@ def select_cases(row):
         for row in matrix.ROWS
     ],
 )
+@pytest.mark.every_other
 def test_repair_keeps_at_least_as_much_as_redis_check_aof(row, report_metrics):
     cases = select_cases(row)
     sources = running.generate_sources(row.server, SEED, {case.shape for case in cases})

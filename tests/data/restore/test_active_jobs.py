@@ -64,6 +64,7 @@ def await_completed(env, job):
 
 
 @pytest.mark.parametrize("mode", [(), ("--exports",)], ids=["replication", "exports"])
+@pytest.mark.every_other
 def test_workers_finish_their_jobs_after_two_crashes(mode, tmp_path):
     with ExitStack() as stack:
         env = AutoRestoreEnv(tmp_path, stack, mode)

@@ -60,6 +60,7 @@ def restore_all(backup_env):
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.every_other
 def test_stack_restart_restores_only_jobs_that_cannot_have_run(backup_env):
     paused = "await queue('held').pause();" + build_add_script("held", 3)
     backup_env.app(
@@ -200,6 +201,7 @@ def test_bull_reruns_no_job_of_the_snapshot_although_its_counter_has_caught_up(b
 
 
 @pytest.mark.parametrize("settings", [(), ("--appendonly", "yes")], ids=["snapshot", "aof"])
+@pytest.mark.every_other
 def test_cancelling_a_job_of_bull_after_a_clean_restart_is_not_a_rollback(backup_env, settings):
     backup_env.come_back(*settings)
     backup_env.app(build_add_script("mails", 3, LATER) + build_add_script("mails", 2), "bull")

@@ -125,6 +125,7 @@ def test_generated_commands_restore_the_same_queues(tmp_path, row, seed):
 @pytest.mark.parametrize(
     "package", ["bullmq", pytest.param("bull", marks=pytest.mark.tier("older-bullmq"))]
 )
+@pytest.mark.every_other
 def test_generated_programs_restore_the_same_jobs(tmp_path, package):
     generator = random.Random(106)  # noqa: S311
     trial = round_trip.Trial("stream", package=package)

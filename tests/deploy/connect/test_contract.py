@@ -287,6 +287,7 @@ class CountingProxy(TcpProxy):
 
 @pytest.mark.slow
 @languages
+@pytest.mark.every_other
 def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
     # everysec would hold writes back on a slow disk, and a job done before the kill be done again
     lasting = ("--appendonly", "yes", "--appendfsync", "always")
@@ -313,6 +314,7 @@ def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
 
 @pytest.mark.slow
 @languages
+@pytest.mark.every_other
 def test_client_recovers_from_half_open_connection(language, tmp_path):
     with (
         start_server(tmp_path / "gone") as gone,

@@ -148,6 +148,7 @@ def test_every_chart_value_has_a_test_case():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SPECS)
+@pytest.mark.every_other
 def test_helm_matches_render(name, charts):
     data = yaml.safe_load((charts[name] / "deployments.yaml").read_text())
     keys = [key for key in CHOICES if key not in data["environments"]["base"]["unused"]]

@@ -393,6 +393,7 @@ FULL = ("the-memory-is-full", "the-memory-fills", "keys-are-evicted", "no-limit"
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.parametrize("fault", FULL)
+@pytest.mark.every_other
 def test_advice_for_a_failing_server_loses_nothing(tmp_path, fault):
     sizes: list[int] = []
 

@@ -30,6 +30,7 @@ PAGE = 4096
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.every_other
 def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
     with (
         faulty(tmp_path, fault_options.DiskFull(), server) as fault,

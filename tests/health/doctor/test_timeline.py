@@ -89,6 +89,7 @@ def crash_at_start(server, log):
 
 
 @pytest.mark.parametrize("crash_loop", [crash_in_jobs, crash_at_start])
+@pytest.mark.every_other
 def test_does_not_advise_starting_workers_in_crash_loop(tmp_path, crash_loop):
     log = tmp_path / "worker.log"
     log.touch()

@@ -78,6 +78,7 @@ def check_until_repaired(watcher, repair, finding_id):
         (deny_keys, "unseen.queues"),
     ],
 )
+@pytest.mark.every_other
 def test_reports_an_unreadable_master_at_every_check(tmp_path, stack, fault, finding_id):
     servers = stack.enter_context(running_cluster(tmp_path, binaries.find_embedded()))
     for server in servers:  # otherwise the other master stops serving too, after a few seconds
@@ -93,6 +94,7 @@ def test_reports_an_unreadable_master_at_every_check(tmp_path, stack, fault, fin
 
 
 @pytest.mark.parametrize("was_master", [False, True])
+@pytest.mark.every_other
 def test_reports_a_lost_node_without_slots_at_every_check(tmp_path, stack, was_master):
     def wait_for_replica(server):
         wait_until(

@@ -101,6 +101,7 @@ def site(tmp_path, mode):
 
 
 @in_both_modes
+@pytest.mark.every_other
 def test_flush_alert_uses_backup_count_and_has_working_restore_command(site):
     site.plant("mails", 37)
     site.await_current()

@@ -58,6 +58,7 @@ def build_jobs_script(jobs, name, error="", options="{}"):
 
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("package", ["bullmq-4", "bullmq"])
+@pytest.mark.every_other
 def test_suggested_retry_excludes_routine_failures(server, tmp_path, package):
     declined = build_jobs_script(1, "charge", "card declined")
     with (

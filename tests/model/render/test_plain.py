@@ -289,6 +289,7 @@ def find_harmful_truncations(container, seed, count):
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
+@pytest.mark.every_other
 def test_torn_write_loses_no_later_writes(server, shell, tmp_path, request):
     """The four servers share 100 cuts."""
     container = Container(server, shell, tmp_path, secret=None)

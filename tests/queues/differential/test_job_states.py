@@ -182,6 +182,7 @@ def iter_faults(copies, seed):
 
 
 @pytest.mark.parametrize("package", PACKAGES if THOROUGH else QUICK_PACKAGES)
+@pytest.mark.every_other
 def test_returns_each_job_to_its_state_or_lists_it(package):
     with open_copies(package) as copies:
         faults = [f"seed {seed}, {fault}" for seed in SEEDS for fault in iter_faults(copies, seed)]

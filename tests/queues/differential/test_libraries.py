@@ -24,6 +24,7 @@ REGRESSION_SEEDS = {
     "package",
     [*(pytest.param(package, marks=pytest.mark.slow) for package in PACKAGES[:-1]), PACKAGES[-1]],
 )
+@pytest.mark.every_other
 def test_changes_match_the_library(package):
     seeds = sorted({*range(len(SCENARIOS)), *REGRESSION_SEEDS.get(package, ())})
     with open_copies(package) as copies:

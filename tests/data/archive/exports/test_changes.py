@@ -136,6 +136,7 @@ STEPS = (
 @pytest.mark.slow
 @node
 @pytest.mark.parametrize(("package", "seed"), [("bullmq", 1), ("bullmq-5", 2), ("bullmq-4", 3)])
+@pytest.mark.every_other
 def test_incremental_export_equals_full_export_after_every_step(backup_env, package, seed):
     rng = random.Random(seed)  # noqa: S311  no secret
     with application(backup_env, package) as app:

@@ -87,6 +87,7 @@ ACCIDENTS = {
     ],
     indirect=["app"],
 )
+@pytest.mark.every_other
 def test_restores_new_jobs_but_not_finished_ones(server, backup_env, app, accident):
     app(add(4) + add(1, queue="other"))
     with backup_env.running():

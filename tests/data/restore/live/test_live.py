@@ -24,6 +24,7 @@ SCENARIOS = (
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
+@pytest.mark.every_other
 def test_every_job_is_accounted_for_while_the_application_runs(scenario, tmp_path):
     facts, verdict = trial.run(scenario, 1, tmp_path)
 

@@ -25,6 +25,7 @@ BULL = pytest.mark.tier("older-bullmq")
         ("stream", "bullmq", 1008),
     ],
 )
+@pytest.mark.every_other
 def test_no_job_runs_twice_without_a_warning_or_is_missing_unlisted(mode, library, seed, tmp_path):
     verdict, counts = trial.run(mode, library, seed, tmp_path)
 
@@ -35,6 +36,7 @@ def test_no_job_runs_twice_without_a_warning_or_is_missing_unlisted(mode, librar
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("mode", ["exports", "stream"])
+@pytest.mark.every_other
 def test_all_views_of_a_loss_agree_with_each_other_and_the_application(mode, tmp_path):
     verdict, counts = trial.run(mode, "bullmq", 1023, tmp_path, ViewedTrial)
 
