@@ -8,7 +8,8 @@ VARYING = {
     r"(?<=\d) +\d+(?:\.\d+)?m?s(?= +\d+%$)": "           Ns",  # worker time, aligned right
     r"port: \d+": "port: PORT",
     r"\b\d+[sm] to (?=\d+[sm] ago)": "",  # a range, if the ages happen to round differently
-    r"\b\d+(?:\.\d+)?(?:ms|s|m)\b(?= ago|[.)]|$)": "Ns",
+    r"\b\d+(?:\.\d+)?(?:ms|s|m)\b(?= ago| at the median| at p95|[.)]|$)": "Ns",
+    r"(?<=retried \()[\d.]+/\w+": "RATE",
     r"\b\d+(?:\.\d+)? [KM]?i?B\b": "SIZE",
     r"\b(BullMQ|[Vv]alkey) \d+\.\d+\.\d+": r"\1 VERSION",
     r"(?m)^(Binary +)\S+": r"\1PATH",
