@@ -192,7 +192,5 @@ def _describe_capacity(
         text += f", but the average attempt takes {format_precise_duration(average)}"
     slots = arrival_rate * seconds
     if slots > active + 1:
-        text += (
-            f", so keeping up requires a total concurrency of at least {slots:.0f}"
-        )
+        text += f", so keeping up requires a total concurrency of at least {slots:.0f}"
     return f"{text}."
