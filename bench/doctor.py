@@ -91,6 +91,7 @@ def run_seed(seed: int) -> list[tuple[str, dict[str, Any], set[str]]]:
             try:
                 assert application.stdout
                 assert application.stdout.readline(), "the application has exited"
+                # The incidents need real time to develop, and the check comes at a random point.
                 time.sleep(rng.uniform(*CHECK_SECONDS))
                 with _CHECK_LOCK:
                     findings = doctor(f"redis://{LOOPBACK}:{server.port}").found

@@ -183,5 +183,5 @@ def _describe_values(trait: Trait, values: Sequence[str], path: str) -> str:
         return f"lack {path}"
     if trait.kind == "value":
         return f"share {f'{len(values)} values' if values[1:] else 'one value'} of {path}"
-    shown = " or ".join(make_printable(truncate(value)) or "nothing" for value in values)
-    return f"have {shown} as {path}" if path else f"have the {trait.kind} {shown}"
+    listing = " or ".join(make_printable(truncate(value)) or "nothing" for value in values)
+    return f"have {listing} as {path}" if path else f"have the {trait.kind} {listing}"

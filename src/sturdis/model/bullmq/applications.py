@@ -63,7 +63,7 @@ class FailedResults(NamedTuple):
 
     @classmethod
     def for_queue(cls, queue: Queue, texts: Sequence[str] = ()) -> "FailedResults":
-        """Combine the application's results with those of the queue's `failedResult` rules."""
+        """Combine the application's pattern with the queue's `failedResult` rules."""
         return cls(find_application(queue).failed_result, [*map(to_bytes, texts)])
 
     def __bool__(self) -> bool:

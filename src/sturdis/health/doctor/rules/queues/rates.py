@@ -18,7 +18,7 @@ from sturdis.health.doctor.rules.advice import (
     mark_resolved,
     queue_command,
 )
-from sturdis.health.doctor.rules.queues import outcomes
+from sturdis.health.doctor.rules.queues import outcomes, worker_time
 from sturdis.model.bullmq.applications import RESULT_ADVICE, RESULT_ERROR
 from sturdis.model.bullmq.failures import group_failures
 from sturdis.model.commands import Commands
@@ -37,9 +37,6 @@ RECENT_JOBS = 50
 # An outage counts once this many of the last jobs have failed, whatever the rate before it.
 LATEST_JOBS = 10
 MIN_LATEST_FAILURES = 8
-
-MIN_EXPECTED_FAILURES = 5
-"""A queue has recovered if this many failures were expected but none occurred."""
 
 LATEST_ATTEMPTS = 20
 """Retries count as an outage if at most one of this many attempts completed."""
@@ -79,7 +76,7 @@ class FailureRate(NamedTuple):
     def is_over(self) -> bool:
         """Whether enough jobs have completed since the last failure to rule out chance."""
         # If one job in five fails, ten successes in a row are common.
-        expected = MIN_EXPECTED_FAILURES * self.finished / len(self.failures)
+        expected = worker_time.MIN_MISSING_FAILURES * self.finished / len(self.failures)
         return self.later_completions >= max(outcomes.MIN_RECOVERY_COMPLETIONS, expected)
 
 
