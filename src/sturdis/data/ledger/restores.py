@@ -50,6 +50,9 @@ class Restore(Struct, kw_only=True):
     """The open losses that the jobs can be from."""
     is_of_new_loss: bool = False
     """Whether they can also be from a loss since the first census."""
+    is_recent: bool = False
+    """Whether it followed the start of the first census. Any copy of a job can then be its source,
+    because an export that is stored during a restore can put the job into another loss."""
     is_in_census: bool = False
     """Whether the first census may have read the jobs after this write, and not before it."""
     knows_ids: bool = False
@@ -136,9 +139,11 @@ def _enter_job(
     found = ledger.select(
         queue, ", ".join(_Row._fields), condition, *ids, job.timestamp, restore.time_ms
     )
-    rows = (row for row in map(_Row._make, found.fetchall()) if _is_source(row, restore))
-    if (row := next(rows, None)) is None:
+    rows = [*map(_Row._make, found.fetchall())]
+    sources = [row for row in rows if _is_source(row, restore)]
+    if not (sources or (rows and restore.is_recent)):
         return None
+    row = (sources or rows)[0]
 
     # A restore keeps a job's ID if that is free.
     is_other = "id = ? AND holds_id AND serial != ?"

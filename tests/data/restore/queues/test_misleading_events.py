@@ -21,6 +21,9 @@ from sturdis.data.archive.exports.journal.recorder import (
     PollIntervals,
 )
 from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.data.restore.plan import AtTime
+from sturdis.data.restore.queues.from_exports import ExportsSource
+from sturdis.data.restore.queues.outcomes import QueueRestoreRequest
 from sturdis.errors import TargetError
 from tests.data.restore.live.deployment import Deployment
 from tests.support.backup_sites import HOUR_MS, ExportsEnv, build_add_script, build_finish_script
@@ -87,6 +90,27 @@ def test_job_that_ran_without_data_survives_a_restore_during_an_export(env, seco
     missing = list_missing(env.url, env.address).keys() & {"1", "2", "3"}
     assert missing == (set() if second_loss == "none" else {"2", "3"})
     assert bool(env.losses()) == bool(missing)
+
+
+def test_restore_closes_the_later_loss_into_which_an_export_has_put_its_job(env):
+    env.app(build_add_script("mails", 3))
+    first = env.export()
+    evict_keys(env.server, "bull:mails:1")
+    path = env.folder / "lost.jsonl"
+
+    def search():
+        evict_keys(env.server, "bull:mails:2")
+        request = QueueRestoreRequest(env.address, [], AtTime(first.time_ms))
+        with at_address(env.url).link() as conn:
+            ExportsSource(env.store).find(request, conn, path, lambda _progress: None)
+
+    store = InterruptedStore(env.folder / "store", search)
+    third = env.export(create_export(at_address(env.url), store, HOUR_MS, previous=first))
+    assert len(env.losses()) == 2
+    assert sturdis("queues", "restore", env.url, str(path), "--no-pause", "--yes").returncode == 0
+    env.app(build_finish_script("mails", 3))
+    env.export(third)
+    assert env.losses() == []
 
 
 @pytest.mark.parametrize("has_stub", [True, False])

@@ -166,12 +166,11 @@ class RestoreFinder:
         exported = self._period.feeds[queue.name].exported
         exported_ms = exported.before.restored_ms if exported else self._period.base.time_ms
         overlap_end_ms = exported.progress.restored_ms if exported else 0
-        all_losses = [loss.export_ms for loss in self._losses.list_loaded(queue.name)]
         for batch in (batch for batch in records.batches if is_selected(batch.time_ms)):
-            # An export that is stored during a restore gives the same jobs another file.
-            is_other_file = batch.file not in files
-            if is_other_file and batch.time_ms <= exported_ms:
+            is_recent = batch.time_ms > exported_ms
+            if not (is_recent or batch.file in files):
                 continue
+            is_own_file = batch.file == self._period.ledger.file
             # A staged job has no place until its merge ends, which may be after the census.
             merged = records.find_restored_jobs(batch.file) if is_complete else ()
             jobs = [
@@ -184,11 +183,12 @@ class RestoreFinder:
                 jobs=jobs,
                 event=batch.event,
                 counter=batch.counter,
-                losses=files.get(batch.file, all_losses),
-                is_of_new_loss=is_other_file or batch.file == self._period.ledger.file,
-                is_in_census=is_other_file and batch.time_ms <= overlap_end_ms,
+                losses=files.get(batch.file, ()),
+                is_of_new_loss=is_own_file,
+                is_recent=is_recent,
+                is_in_census=not is_own_file and batch.time_ms <= overlap_end_ms,
                 knows_ids=True,
-                shows_empty_runs=batch.file == self._period.ledger.file,
+                shows_empty_runs=is_own_file,
             )
 
     def _find_last_batch(self, queue: QueueHistory, records: "_QueueRecords") -> tuple[float, bool]:
