@@ -12,6 +12,7 @@ from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.fallbacks import key_sizes
+from sturdis.access.redis.interleaving import map_interleaved
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import TRIMMED_STREAM_LENGTH, Queue, QueueStats
@@ -158,17 +159,17 @@ def _plan_job_deletions(
     )
     pairs = zip(names, map(as_int, old_counts), strict=True)
     largest_first = sorted((pair for pair in pairs if pair[1]), key=lambda pair: -pair[1])
-    for rank, (queue, number) in enumerate(largest_first):
-        if rank >= MAX_QUEUES_MEASURED:
-            yield PlannedDeletion(queue, state, number, None, before_ms=before_ms)
-            continue
+
+    def measure(pair: tuple[Queue, int]) -> PlannedDeletion:
+        queue, number = pair
         share = memory.estimate_job_memory(conn, queue, lists.STATES_BY_NAME[state], counts[queue])
         fraction = min(1.0, number / counts[queue])
-        size = round(fraction * share.size)
-        error = round(fraction * share.error)
-        yield PlannedDeletion(
-            queue=queue, kind=state, count=number, size=size, error=error, before_ms=before_ms
-        )
+        size, error = round(fraction * share.size), round(fraction * share.error)
+        return PlannedDeletion(queue, state, number, size, error, before_ms)
+
+    yield from map_interleaved(conn, measure, largest_first[:MAX_QUEUES_MEASURED])
+    for queue, number in largest_first[MAX_QUEUES_MEASURED:]:
+        yield PlannedDeletion(queue, state, number, None, before_ms=before_ms)
 
 
 def _plan_event_trims(conn: RedisConnection, names: Sequence[Queue]) -> Iterator[PlannedDeletion]:
@@ -218,6 +219,8 @@ def clean(
         return is_enough() or (until_free and memory.get_memory_usage(master_link).is_below_target)
 
     with Masters(conn) as masters:
+        # Bull does not record its version, and the undo needs one if the queue is paused by then.
+        bull_queues = _find_bull_queues(masters, wanted.parts if export.path else ())
         for part in wanted.parts:
             master_link = masters.get_connection(part.queue)
             with keyspace.using_database(master_link, part.queue.db):
@@ -226,22 +229,34 @@ def clean(
                         trim = ("XTRIM", part.queue.key("events"), "MAXLEN", TRIMMED_STREAM_LENGTH)
                         cleaned.events += as_int(execute_pipeline(master_link, [trim])[0])
                     continue
-                for step in _delete(master_link, part, export, partial(should_stop, master_link)):
+                release = LEGACY_BULL_VERSION if part.queue in bull_queues else 0
+                is_over = partial(should_stop, master_link)
+                for step in _delete(master_link, part, export, is_over, release):
                     cleaned.jobs += len(step.changed)
                     cleaned.others += [as_text(part.queue.key(job)) for job in step.others]
                     on_progress(cleaned)
     return cleaned
 
 
+def _find_bull_queues(masters: Masters, parts: Sequence[PlannedDeletion]) -> set[Queue]:
+    bull_queues: set[Queue] = set()
+    for conn, db, group in masters.group_by_location({part.queue: part for part in parts}):
+        with keyspace.using_database(conn, db):
+            snapshots = queues.snapshot_queues(conn, [*group])
+        bull_queues.update(snapshot.queue for snapshot in snapshots if snapshot.is_bull)
+    return bull_queues
+
+
 def _delete(
-    conn: RedisConnection, part: PlannedDeletion, export: UndoFile, should_stop: Callable[[], bool]
+    conn: RedisConnection,
+    part: PlannedDeletion,
+    export: UndoFile,
+    should_stop: Callable[[], bool],
+    release: int,
 ) -> Iterator[ChangeBatchResult]:
     """Delete finished jobs, oldest first, and yield the result of each batch."""
     key = part.queue.key(part.kind)
     skipped_count = 0
-    # Bull does not record its version, and the undo needs one if the queue is paused by then.
-    snapshots = queues.snapshot_queues(conn, [part.queue]) if export.path else []
-    is_bull = any(snapshot.is_bull for snapshot in snapshots)
     while not should_stop():
         if export.path is None:
             step = changes.clean_oldest(
@@ -267,10 +282,12 @@ def _delete(
             state=part.kind,
             places=positions,
             export=export,
-            release=LEGACY_BULL_VERSION if is_bull else 0,
+            release=release,
         ):
             undeleted.difference_update(step.changed)
             yield step
+        if len(positions) < BATCH_SIZE:
+            return
         # The next page skips the jobs that are still there, such as children that a parent awaits.
         scores = execute_pipeline(conn, (("ZSCORE", key, job) for job in undeleted))
         skipped_count += sum(score is not None for score in scores)

@@ -11,12 +11,12 @@ from sturdis.model.bullmq.text import to_bytes, to_text
 
 SCHEMA = """
 CREATE TABLE jobs (queue, id, rank, list, PRIMARY KEY (queue, id)) WITHOUT ROWID;
-CREATE TABLE unplaced (id PRIMARY KEY, digest, rank, list) WITHOUT ROWID;
+CREATE TABLE unplaced (queue, id, digest, rank, list, PRIMARY KEY (queue, id)) WITHOUT ROWID;
 CREATE TABLE parents (queue, id, list, ahead, rank, PRIMARY KEY (queue, id)) WITHOUT ROWID;
 CREATE TABLE names (queue, kind, name, PRIMARY KEY (queue, kind, name)) WITHOUT ROWID;
 """
-"""`rank` sorts list jobs in the order they will run. `unplaced` holds jobs from the current queue
-that had no state when read. `parents` holds parent jobs, which are written last."""
+"""`rank` sorts list jobs in the order they will run. `unplaced` holds jobs that had no state when
+read. `parents` holds parent jobs, which are written last."""
 
 RankedIds = Iterable[tuple[bytes, int]]
 
@@ -74,24 +74,30 @@ class ExportJobIndex:
         while batch := dict(islice(rows, PAGE_SIZE)):
             yield batch
 
-    def add_unplaced(self, job: bytes, digest: int) -> None:
+    def add_unplaced(self, queue: Queue, job: bytes, digest: int) -> None:
         """Record a job with no known state, along with a digest of its fields."""
-        self._database.execute("INSERT INTO unplaced (id, digest) VALUES (?, ?)", (job, digest))
+        row = (self._queue_ids[queue], job, digest)
+        self._database.execute("INSERT INTO unplaced (queue, id, digest) VALUES (?, ?, ?)", row)
 
-    def has_unplaced(self) -> bool:
+    def has_unplaced(self, queue: Queue) -> bool:
         """Return whether any jobs have been recorded with `add_unplaced`."""
-        return bool(self._database.execute("SELECT 1 FROM unplaced LIMIT 1").fetchone())
+        query = "SELECT 1 FROM unplaced WHERE queue = ? LIMIT 1"
+        return bool(self._database.execute(query, (self._queue_ids[queue],)).fetchone())
 
-    def rank_unplaced(self, state: str, ranked: RankedIds) -> None:
+    def rank_unplaced(self, queue: Queue, state: str, ranked: RankedIds) -> None:
         """Record list positions for jobs that previously had no known state."""
-        rows = [(rank, state, job) for job, rank in ranked]
-        self._database.executemany("UPDATE unplaced SET rank = ?, list = ? WHERE id = ?", rows)
+        rows = [(rank, state, self._queue_ids[queue], job) for job, rank in ranked]
+        update = "UPDATE unplaced SET rank = ?, list = ? WHERE queue = ? AND id = ?"
+        self._database.executemany(update, rows)
 
-    def take_unplaced(self) -> Iterator[dict[bytes, tuple[int, str | None]]]:
+    def take_unplaced(self, queue: Queue) -> Iterator[dict[bytes, tuple[int, str | None]]]:
         """Remove and yield the jobs with no known state, along with their digests and lists."""
-        for rows in self._select("SELECT id, digest, list FROM unplaced ORDER BY rank"):
+        number = self._queue_ids[queue]
+        query = "SELECT id, digest, list FROM unplaced WHERE queue = ? ORDER BY rank"
+        for rows in self._select(query, number):
             self._database.executemany(
-                "DELETE FROM unplaced WHERE id = ?", [row[:1] for row in rows]
+                "DELETE FROM unplaced WHERE queue = ? AND id = ?",
+                [(number, row[0]) for row in rows],
             )
             yield {job: (digest, state) for job, digest, state in rows}
 

@@ -190,7 +190,7 @@ class JobExporter:
                     if job.state or lists[job.id] or job.has_moved:
                         placed.append((job, lists[job.id]))
                     else:
-                        self.index.add_unplaced(job.id, _hash_fields(job))
+                        self.index.add_unplaced(queue, job.id, _hash_fields(job))
                 self._write_or_postpone(queue, placed)
         self._write_unplaced(queue)
 
@@ -202,10 +202,10 @@ class JobExporter:
         """
         was_complete = False
         for checks_left in reversed(range(ORPHAN_CHECKS)):
-            if not self.index.has_unplaced():
+            if not self.index.has_unplaced(queue):
                 return
-            was_complete |= self.walk_lists(queue, self.index.rank_unplaced)
-            for unplaced in self.index.take_unplaced():
+            was_complete |= self.walk_lists(queue, partial(self.index.rank_unplaced, queue))
+            for unplaced in self.index.take_unplaced(queue):
                 for jobs in self._read(queue, [*unplaced]):
                     placed = []
                     for job in jobs:
@@ -213,7 +213,7 @@ class JobExporter:
                         if job.state or list_state or job.has_moved or digest != _hash_fields(job):
                             placed.append((job, list_state))
                         elif checks_left:
-                            self.index.add_unplaced(job.id, digest)
+                            self.index.add_unplaced(queue, job.id, digest)
                         else:
                             is_orphan = was_complete or "finishedOn" in job.fields
                             placed.append((job, ORPHANED if is_orphan else None))

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
@@ -25,6 +26,7 @@ from sturdis.access.redis.client import (
     execute_batches,
     execute_pipeline,
 )
+from sturdis.access.redis.interleaving import map_interleaved
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.coverage import SearchCoverage
@@ -39,6 +41,9 @@ from sturdis.text.units import pluralize
 MAX_SCHEDULER_READS = 50
 """How many times to read a scheduler that has no next job. Older versions add that job in a second
 command."""
+
+MAX_CONCURRENT_QUEUES = 8
+"""How many queues `export` reads at once. Each of them holds one batch of jobs in memory."""
 
 _METRICS_KEYS = {key: kind for key, kind in QUEUE_KEYS.items() if kind.role is KeyRole.METRICS}
 
@@ -94,6 +99,7 @@ def export(
             tally=QueueExportStats(unread=set() if skips_large else None),
             checks_json=True,
             last_events=_read_last_events(masters, majors),
+            concurrent_queues=MAX_CONCURRENT_QUEUES,
         )
         if stats.unread:
             jobs = pluralize(len(stats.unread), "job")
@@ -138,6 +144,7 @@ def write_queues(
     *,
     checks_json: bool = False,
     last_events: Mapping[Queue, str] = MappingProxyType({}),
+    concurrent_queues: int = 1,
 ) -> QueueExportStats:
     """Write the queues in `majors`, which maps each queue to its major version.
 
@@ -160,16 +167,15 @@ def write_queues(
                 progress=lambda: progress(tally.jobs.total()),
             )
             exporter.scan(at_once=KEYS_PER_SCAN)
-            write_jobs(exporter)
-            for queue in group:
-                write_references(exporter, queue, last_event=last_events.get(queue, ""))
+            write_jobs(exporter, concurrent_queues)
+            write = partial(write_references, exporter, last_events=last_events)
+            map_interleaved(master, write, group, concurrent_queues)
     return tally
 
 
-def write_jobs(exporter: JobExporter) -> None:
+def write_jobs(exporter: JobExporter, concurrent_queues: int = 1) -> None:
     """Write the jobs from all scanned queues, with children before their parents."""
-    for queue in exporter.majors:
-        exporter.write_queue(queue)
+    map_interleaved(exporter.conn, exporter.write_queue, exporter.majors, concurrent_queues)
     for queue in exporter.majors:
         for parents in exporter.index.iter_postponed_parents(queue):
             exporter.write_after_children(queue, parents)
@@ -180,7 +186,7 @@ def write_references(
     queue: Queue,
     unwritten: UnwrittenNameFilter = lambda _queue, _role, names: names,
     *,
-    last_event: str = "",
+    last_events: Mapping[Queue, str] = MappingProxyType({}),
 ) -> None:
     """Write a queue's schedulers, deduplication keys, metrics and settings.
 
@@ -204,7 +210,7 @@ def write_references(
     _write_metrics(exporter, queue, has_metrics)
     if has_read_references:  # they may point to jobs that are newer than the ID counter
         settings = execute_pipeline(exporter.conn, settings_reads)
-    _write_settings(exporter, queue, settings, last_event)
+    _write_settings(exporter, queue, settings, last_events.get(queue, ""))
 
 
 def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes]) -> None:

@@ -3,6 +3,7 @@
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain, groupby, islice
 
@@ -14,6 +15,7 @@ from sturdis.access.bullmq.failed import get_failed_reason
 from sturdis.access.bullmq.reader import RawJob
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.interleaving import map_interleaved
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq.identity import IDENTITY_FIELDS
 from sturdis.model.bullmq.queues import Queue
@@ -197,6 +199,10 @@ def find_jobs(
     yield from _iter_matches(conn, queue, search, on_progress=searched, unevaluated=unevaluated)
 
 
+class _LimitReachedError(Exception):
+    """Ends the search of a queue once the other queues have supplied enough jobs."""
+
+
 def find_jobs_in_queues(
     masters: Masters,
     names: Iterable[Queue],
@@ -211,38 +217,36 @@ def find_jobs_in_queues(
     IDs are not unique across queues, so `unevaluated` identifies jobs by key.
     """
     matches: list[tuple[Queue, JobMatch]] = []
-    total = previous_total = 0
+    searched_by_queue: dict[Queue, int] = {}
+    total = selected = 0
 
-    def report_progress(in_queue: int) -> None:
+    def report_progress(queue: Queue, in_queue: int) -> None:
         nonlocal total
-        total = previous_total + in_queue
+        if selected >= limit:
+            raise _LimitReachedError
+        total += in_queue - searched_by_queue.get(queue, 0)
+        searched_by_queue[queue] = in_queue
         searched(total)
 
-    for queue in names:
-        if len(matches) >= limit:
-            break
-        previous_total, queue_unevaluated = total, UnevaluatedJobs()
-        with keyspace.using_database(conn := masters.get_connection(queue), queue.db):
-            batch = [
-                *islice(
-                    _iter_matches(
-                        conn,
-                        queue,
-                        search,
-                        on_progress=report_progress,
-                        unevaluated=queue_unevaluated,
-                    ),
-                    limit - len(matches),
-                )
-            ]
-            matches += (
-                (queue, match) for match in load_full_jobs(conn, queue, batch, queue_unevaluated)
-            )
-        unevaluated.unread += queue_unevaluated.unread
-        unevaluated.reasons |= {
-            queue.key(job): why for job, why in queue_unevaluated.reasons.items()
-        }
-    return matches
+    def search_queue(conn: RedisConnection, queue: Queue) -> None:
+        nonlocal selected
+        skipped = UnevaluatedJobs()
+        candidates = _iter_matches(conn, queue, search, partial(report_progress, queue), skipped)
+        batch = []
+        with suppress(_LimitReachedError):
+            # Other queues can reach the limit during any read.
+            while selected < limit and (match := next(candidates, None)) and selected < limit:
+                batch.append(match)
+                selected += 1
+        matches.extend((queue, match) for match in load_full_jobs(conn, queue, batch, skipped))
+        unevaluated.unread += skipped.unread
+        unevaluated.reasons |= {queue.key(job): why for job, why in skipped.reasons.items()}
+
+    positions = {queue: position for position, queue in enumerate(names)}
+    for conn, db, group in masters.group_by_location(positions):
+        with keyspace.using_database(conn, db):
+            map_interleaved(conn, partial(search_queue, conn), group)
+    return sorted(matches, key=lambda match: positions[match[0]])
 
 
 def _iter_matches(

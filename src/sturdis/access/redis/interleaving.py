@@ -58,6 +58,8 @@ def map_interleaved(
     `items` is consumed lazily, and may itself read from `conn`. Calls may be nested. The first
     exception cancels the other tasks and is raised.
     """
+    if max_tasks == 1:
+        return [*map(read, items)]
     return _Scheduler(conn, max_tasks).run(partial(read, item) for item in items)
 
 
