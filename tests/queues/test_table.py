@@ -9,7 +9,9 @@ import pytest
 from bullmq import Queue, Worker
 
 from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.masters import Masters
 from sturdis.model import address
+from sturdis.queues import queue_reader, table
 from tests.support.clusters import running_cluster
 from tests.support.queue_samples import COUNTS, RECORDED
 from tests.support.running import SERVERS, STURDIS, error_code, sturdis
@@ -162,3 +164,32 @@ def test_column_gaps_shrink_before_a_name_is_shortened(tmp_path):
         server.call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
         _status, written = run_in_terminal([*STURDIS, "queues", url(server)], columns=80)
     assert name in written
+
+
+def test_rejected_duplicates_count_as_neither_added_nor_finished(tmp_path):
+    async def add_jobs():
+        queue = Queue("mails", {"connection": url(server)})
+        for number in range(30):
+            await queue.add("job", {}, {"jobId": f"order-{number % 10}"})
+        await queue.close()
+
+    with start_server(tmp_path / "data") as server:
+        server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10000)
+        with RedisConnection(address.parse(url(server))) as conn, Masters(conn) as masters:
+            names = queue_reader.find_queue_names(masters)
+            before = queue_reader.read_queues(masters, names)
+            asyncio.run(add_jobs())
+            after = queue_reader.read_queues(masters, names, before)
+    (row,) = table.build_rows(after, before)
+    assert (round(row.added * (after.at - before.at)), row.finished) == (10, 0)
+
+
+@pytest.mark.parametrize("command", ["show", "find"])
+@pytest.mark.parametrize(("prefixes", "exit_code"), [(["shop"], 0), (["shop", "mail"], 2)])
+def test_reading_finds_a_unique_name_without_its_prefix(tmp_path, command, prefixes, exit_code):
+    with start_server(tmp_path / "data") as server:
+        for prefix in prefixes:
+            server.call("HSET", f"{prefix}:events:meta", "opts.maxLenEvents", 10000)
+            server.call("SET", f"{prefix}:events:id", 1)
+        assert sturdis("queues", command, url(server), "events").returncode == exit_code
+        assert sturdis("queues", "pause", url(server), "events", "--yes").returncode == 2

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
-from sturdis.access.bullmq import queues, search
+from sturdis.access.bullmq import events, queues, search
 from sturdis.access.bullmq.search import SAMPLE_SIZE
 from sturdis.access.local import clock
 from sturdis.access.metrics import queues as figures
@@ -60,8 +60,12 @@ def find_queue_names(
     )
 
 
-def read_queues(masters: Masters, names: QueueNameScan) -> QueueStatsSnapshot:
-    """Read the current counts, pauses and workers of all queues."""
+def read_queues(
+    masters: Masters, names: QueueNameScan, previous: QueueStatsSnapshot | None = None
+) -> QueueStatsSnapshot:
+    """Read the current counts, pauses and workers, and the duplicates since `previous`."""
+    earlier = previous.figures if previous else {}
+    duplicates: dict[Queue, int] = {}
     now_ms = clock.now_ms()
     by_queue: dict[Queue, QueueStats] = {}
     pauses: dict[Queue, str] = {}
@@ -80,6 +84,12 @@ def read_queues(masters: Masters, names: QueueNameScan) -> QueueStatsSnapshot:
                 pauses |= _read_pause_reasons(conn, paused)
                 busy = [queue for queue in readable_queues if by_queue[queue].counts.get("active")]
                 start_times |= _read_oldest_start_times(conn, busy)
+                new_ids = {
+                    queue: by_queue[queue].counter - earlier[queue].counter
+                    for queue in readable_queues
+                    if queue in earlier
+                }
+                duplicates |= events.estimate_duplicates(conn, new_ids)
     connections = search.list_workers(masters)
     workers = (
         None if connections is None else Counter((worker.name, worker.db) for worker in connections)
@@ -97,6 +107,7 @@ def read_queues(masters: Masters, names: QueueNameScan) -> QueueStatsSnapshot:
         unreadable=unreadable,
         coverage=coverage,
         started_ms=start_times,
+        duplicates=duplicates,
     )
 
 

@@ -130,7 +130,7 @@ class _Watcher:
             while True:
                 cpu_start = time.process_time()
                 previous = self.before
-                snapshot = self.before = queue_reader.read_queues(masters, names)
+                snapshot = self.before = queue_reader.read_queues(masters, names, previous)
                 if previous is not None:
                     self.has_shown = True
                     yield _build_table(snapshot, previous, str(conn.address))

@@ -74,6 +74,8 @@ class QueueStatsSnapshot(Struct, frozen=True):
     coverage: SearchCoverage = SearchCoverage()
     started_ms: Mapping[Queue, int] = {}
     """Start time of each queue's oldest active job, as Unix time in milliseconds."""
+    duplicates: Mapping[Queue, int] = {}
+    """The adds that were rejected as duplicates since the previous snapshot."""
 
 
 def build_rows(
@@ -110,6 +112,7 @@ def _build_row(
     added = finished = None
     if previous_stats is not None and seconds > 0:
         new_jobs = max(0, stats.counter - previous_stats.counter)
+        new_jobs -= snapshot.duplicates.get(stats.queue, 0)
         finished_count = (
             new_jobs - count_unfinished(counts) + count_unfinished(previous_stats.counts)
         )

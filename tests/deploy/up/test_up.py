@@ -184,6 +184,24 @@ def test_ignores_hangup_under_nohup():
 
 
 @pytest.mark.tier("embedded")
+@pytest.mark.parametrize(("command_status", "exit_code"), [(0, 10), (7, 7)])
+def test_reports_a_kill_after_the_command_has_succeeded(command_status, exit_code):
+    # The stopped server cannot exit, so it is killed only after `up` has asked it to.
+    program = f"""if True:
+        import os, redis, signal, subprocess
+        pid = redis.from_url(os.environ["REDIS_URL"]).info()["process_id"]
+        os.kill(pid, signal.SIGSTOP)
+        killer = f"until grep -q 'ShdPnd.*[1-9]' /proc/{{pid}}/status; do :; done; kill -9 {{pid}}"
+        subprocess.Popen(["sh", "-c", killer], start_new_session=True)
+        raise SystemExit({command_status})"""
+    result = sturdis(
+        "up", "--ephemeral", "--server", "embedded", "--", sys.executable, "-c", program
+    )
+    assert result.returncode == exit_code
+    assert ("killed by signal 9" in result.stderr) == (command_status == 0)
+
+
+@pytest.mark.tier("embedded")
 def test_reports_forced_kill(tmp_path):
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         pid = int(next(x for x in up.cli("info", "server").splitlines() if "process_id" in x)[11:])

@@ -227,3 +227,10 @@ def test_more_concurrency_is_advised_only_if_there_are_workers(
     load = replace(compute_workload(first, last), processor=0.1)
     (tip,) = tuning.collect_tips(Spec(), HEALTHY, load, find_unserved_queues(first, last))
     assert advice in tip.do
+
+
+@pytest.mark.parametrize(("name", "stay"), [("memory", False), ("CPU", None)])
+def test_idle_server_must_scale_only_if_it_is_full(name, stay):
+    idle = replace(LOAD, added=0, finished=0)
+    headroom = [resource_headroom.Headroom(name, 0.9, "")]
+    assert scaling.evaluate_capacity(headroom, idle, is_replica=False).stay is stay

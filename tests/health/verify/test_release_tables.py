@@ -145,7 +145,8 @@ def test_upgrade_advice_prefers_compatible_version_with_torn_write_fix(
 ):
     info = {name: value for name, value in INFO.items() if name != "valkey_version"}
     facts = replace(HEALTHY, info=info | {"redis_version": version}, guarded=False)
-    (first,) = get_check_finding(facts, "server.defects").steps
+    goal, first = get_check_finding(facts, "server.defects").steps
+    assert "upgrade" in goal.text
     assert first.text.startswith(cure)
     assert f"`sturdis render` with {guarded_release}" in first.text
     export, restore = first.precautions

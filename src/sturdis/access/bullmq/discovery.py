@@ -1,6 +1,7 @@
 """Finds the queues to operate on, either by name or by scanning the server."""
 
 from collections.abc import Collection, Container, Sequence
+from contextlib import suppress
 
 from sturdis.access.bullmq import queues, search
 from sturdis.access.redis import budget, keyspace
@@ -10,7 +11,7 @@ from sturdis.errors import UsageError
 from sturdis.model import running_command
 from sturdis.model.bullmq import suggest
 from sturdis.model.bullmq.coverage import FULL_COVERAGE, SearchCoverage
-from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot, parse_queue_name
 from sturdis.model.replies import ErrorReply
 
 
@@ -91,6 +92,21 @@ def _read_queues(
     return snapshots + queues.snapshot_queues(
         conn, [name for name, reply in pairs if isinstance(reply, int)]
     )
+
+
+def resolve_name(conn: RedisConnection, name: str) -> Queue:
+    """Parse a queue's name. Without a prefix, it also finds the only queue that has another one.
+
+    The search is quick and may miss a namesake, so commands that change jobs do not use it.
+    """
+    queue = parse_queue_name(name)
+    if name == queue.name and not queues.snapshot_queues(conn, [queue]):
+        with suppress(RefusedError):
+            existing = (snapshot.queue for snapshot in search.quick_search(conn).queues)
+            match [other for other in existing if other.name == name]:
+                case [other] if other.db in (None, conn.db):
+                    return Queue(other.prefix, name)
+    return queue
 
 
 def require_queue(conn: RedisConnection, queue: Queue) -> QueueSnapshot:

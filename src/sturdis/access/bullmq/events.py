@@ -4,8 +4,10 @@ All functions raise `RefusedError` if the user lacks permission to read the stre
 `ReplyTooLargeError` if the server does not have enough free memory to send the events.
 """
 
+import heapq
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Literal
 
@@ -14,6 +16,7 @@ from msgspec import Struct
 from sturdis.access.redis import budget, ranges
 from sturdis.access.redis.client import (
     Connection,
+    RefusedError,
     ReplyTooLargeError,
     check_reply,
     execute_pipeline,
@@ -36,6 +39,10 @@ PAGE_SIZE = 1_000
 
 MAX_BATCH_BYTES = 2 << 20
 """Size limit for `take_batch`. Events can be large because they include job return values."""
+
+MAX_SAMPLED_QUEUES = 20
+SAMPLED_EVENTS = 200
+_ADD_EVENTS = ("added", "duplicated", "deduplicated")
 
 StreamGapReason = Literal["", "trimmed", "reset", "rollback"]
 """Why an event is missing from a stream.
@@ -76,6 +83,24 @@ def read_latest_events(
             yield take_batch(events, number)
         except ReplyTooLargeError:
             yield None
+
+
+def estimate_duplicates(conn: Connection, new_ids: Mapping[Queue, int]) -> dict[Queue, int]:
+    """Estimate how many of each queue's latest adds were rejected, which also takes an ID.
+
+    `new_ids` has the growth of each ID counter. Bull has no event for a duplicate.
+    """
+    busiest = heapq.nlargest(
+        MAX_SAMPLED_QUEUES, (queue for queue in new_ids if new_ids[queue] > 0), new_ids.__getitem__
+    )
+    duplicates = {}
+    with suppress(RefusedError):
+        samples = read_latest_events(conn, busiest, SAMPLED_EVENTS)
+        for queue, sample in zip(busiest, samples, strict=True):
+            names = (event.kind for event in sample or () if event.kind in _ADD_EVENTS)
+            if adds := [*islice(names, new_ids[queue])]:
+                duplicates[queue] = round(new_ids[queue] * (1 - adds.count("added") / len(adds)))
+    return duplicates
 
 
 def take_batch(events: Iterable[Event], number: int) -> list[Event]:

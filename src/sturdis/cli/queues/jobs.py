@@ -86,7 +86,7 @@ def find(
     Searches all queues unless you specify one. If you pass several filters, a job must match all
     of them. Use `queues show QUEUE ID` to see the details of a job.
     """
-    from sturdis.model.bullmq.queues import parse_queue_name
+    from sturdis.access.bullmq import discovery
     from sturdis.queues import find as finding
 
     search = what.to_search(STATES)
@@ -103,19 +103,18 @@ def find(
         ),
         _track_search_progress(output) as counter,
     ):
+        name = discovery.resolve_name(conn, queue)
         jobs = finding.find_jobs(
             conn,
-            queue=parse_queue_name(queue),
+            queue=name,
             search=search,
             searched=counter.update,
             unevaluated=unevaluated,
         )
-        matches = finding.load_full_jobs(
-            conn, parse_queue_name(queue), list(islice(jobs, limit)), unevaluated
-        )
+        matches = finding.load_full_jobs(conn, name, list(islice(jobs, limit)), unevaluated)
     if output.json:
-        jobs_found = [_serialize_match(parse_queue_name(queue), match) for match in matches]
-        values = queue_name_fields(parse_queue_name(queue)) | {
+        jobs_found = [_serialize_match(name, match) for match in matches]
+        values = queue_name_fields(name) | {
             "queue": queue,
             "searched": counter.total,
             "jobs": jobs_found,

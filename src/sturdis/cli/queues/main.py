@@ -157,11 +157,11 @@ def show(
     For a queue, shows its job counts, recent failures, slowest jobs, workers and schedulers. With
     a job ID, shows that job's data, options, attempts, error, logs, parent and children.
     """
+    from sturdis.access.bullmq import discovery
     from sturdis.cli.doctor.profiles import profile_to_dict
     from sturdis.cli.queues import detail as queue_detail
     from sturdis.cli.queues import job as queue_job
     from sturdis.cli.queues.attempts import attempts_to_dict
-    from sturdis.model.bullmq import queues
     from sturdis.queues import detail, lookup
 
     with server_options.open_connection(output, target, "queues show", queue, reads_only=True) as (
@@ -169,14 +169,15 @@ def show(
         _name,
         commands,
     ):
+        name = discovery.resolve_name(conn, queue)
         if job is not None:
-            job_info = lookup.inspect_job(conn, queues.parse_queue_name(queue), os.fsencode(job))
+            job_info = lookup.inspect_job(conn, name, os.fsencode(job))
             if output.json:
                 output.print_json(queue_job.job_to_dict(job_info))
             else:
                 output.text(queue_job.format_job(job_info))
             return
-        queue_info = detail.inspect_queue(conn, queues.parse_queue_name(queue))
+        queue_info = detail.inspect_queue(conn, name)
         facts, attempts, profile = queue_detail.read_health(conn, queue_info)
     if output.json:
         health = {"facts": facts, "attempts": attempts_to_dict(attempts)}

@@ -78,7 +78,9 @@ def _perform_actions(
 
 
 def _exit_status(state: RunState, host: ServerRunner, limits: ServerTimeouts) -> int:
-    unclean = state.reason is EndReason.ASKED and state.server_status != 0
+    # A command that has failed keeps its own exit code.
+    has_succeeded = state.reason is EndReason.COMMAND_ENDED and state.status == 0
+    unclean = (state.reason is EndReason.ASKED or has_succeeded) and state.server_status != 0
     if unclean or state.reason in (EndReason.NOT_READY, EndReason.SERVER_EXITED):
         raise _build_exit_error(
             state, limits, host.read_log_tail() or "the server's log is empty", host.data
@@ -116,7 +118,7 @@ def _build_exit_error(
             "changed):\n"
             f"  {DEFAULT_COMMANDS.sturdis('repair', data)}",
         )
-    suffix = " while shutting down" if state.reason is EndReason.ASKED else ""
+    suffix = "" if state.reason is EndReason.SERVER_EXITED else " while shutting down"
     return ServerError(
         "server.exited",
         f"the server {supervisor.describe_exit_status(state.server_status)}{suffix}",

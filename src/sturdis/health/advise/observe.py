@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
+from sturdis.access.bullmq import events
 from sturdis.access.bullmq.queues import list_worker_connections
 from sturdis.access.bullmq.search import search_queues
 from sturdis.access.redis import keyspace
@@ -61,14 +62,14 @@ def observe(address: Address, pause: Callable[[], object]) -> WorkloadSamples:
         )
         snapshots = search.queues
         data_bytes = _estimate_payload_size(conn, snapshots)
-        sizes = _read_queue_sizes(conn, snapshots)
+        sizes = _read_queue_sizes(conn, snapshots, {})
         first = WorkloadSample(time.monotonic(), _read_info(conn), sizes)
     pause()
     with RedisConnection(address) as conn:  # Reconnect, as the server may close idle connections.
         # INFO comes first, so that it does not count our reads.
         sampled_at = time.monotonic()
         info = _read_info(conn)
-        last = WorkloadSample(sampled_at, info, _read_queue_sizes(conn, snapshots))
+        last = WorkloadSample(sampled_at, info, _read_queue_sizes(conn, snapshots, sizes))
     if first.info.get("run_id") != last.info.get("run_id"):
         raise TargetError(
             "target.lost",
@@ -113,7 +114,7 @@ def _has_workers(queue: Queue, db: int, workers: set[tuple[str, int]] | None) ->
 
 
 def _read_queue_sizes(
-    conn: RedisConnection, snapshots: Sequence[QueueSnapshot]
+    conn: RedisConnection, snapshots: Sequence[QueueSnapshot], earlier: Mapping[Queue, QueueSize]
 ) -> dict[Queue, QueueSize]:
     workers = _list_worker_names(conn)
     sizes = {}
@@ -123,12 +124,22 @@ def _read_queue_sizes(
                 (("GET", snapshot.queue.key("id")), *snapshot.queue.build_count_commands())
                 for snapshot in db_snapshots
             )
-            replies = execute_batches(conn, commands)
+            replies = [*execute_batches(conn, commands)]
+            new_ids = {
+                snapshot.queue: as_int(counter) - earlier[snapshot.queue].counter
+                for snapshot, (counter, *_counts) in zip(db_snapshots, replies, strict=True)
+                if snapshot.queue in earlier
+            }
+            duplicates = events.estimate_duplicates(conn, new_ids)
         for snapshot, (counter, *counts) in zip(db_snapshots, replies, strict=True):
             is_held = snapshot.is_paused or snapshot.is_limited
             has_workers = _has_workers(snapshot.queue, conn.db if db is None else db, workers)
             sizes[snapshot.queue] = QueueSize(
-                as_int(counter), queues.parse_job_counts(counts)[0], is_held, has_workers
+                as_int(counter),
+                queues.parse_job_counts(counts)[0],
+                is_held,
+                has_workers,
+                duplicates.get(snapshot.queue, 0),
             )
     return sizes
 

@@ -169,7 +169,9 @@ def evaluate_capacity(
             "Cannot estimate capacity: the masters that responded have spare capacity, but "
             "the others could not be measured"
         )
-    if not load.added and not load.finished:
+    # A full server is idle because it rejects jobs, and memory needs no load to be measured.
+    is_full = bottleneck.name == "memory" and bottleneck.times < MIN_SAFE_HEADROOM
+    if not (load.added or load.finished or is_full):
         scope = "" if coverage.is_complete else " in the queues that were found"
         return _build_verdict(
             "Cannot estimate capacity: no jobs were added or finished in "

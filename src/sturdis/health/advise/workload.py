@@ -32,6 +32,8 @@ class QueueSize(Struct, frozen=True):
     """Whether the queue is paused or currently rate-limited."""
     has_workers: bool | None = None
     """Whether a worker is connected, or None if unknown."""
+    duplicates: int = 0
+    """The adds since the previous sample that took an ID, but were rejected."""
 
 
 class WorkloadSample(Struct, frozen=True):
@@ -106,7 +108,7 @@ def compute_workload(first: WorkloadSample, last: WorkloadSample) -> Workload:
     """Compute a server's workload from two samples."""
     seconds = max(last.at - first.at, 0.001)
     pairs = [(first.queues[queue], after) for queue, after in last.queues.items()]
-    added = sum(max(0, after.counter - before.counter) for before, after in pairs)
+    added = sum(_count_added(before, after) for before, after in pairs)
     backlog_growth = sum(
         queues.count_unfinished(after.counts) - queues.count_unfinished(before.counts)
         for before, after in pairs
@@ -151,9 +153,13 @@ def find_unserved_queues(first: WorkloadSample, last: WorkloadSample) -> dict[Qu
         if _count_runnable(after) and not is_served:
             growth = queues.count_unfinished(after.counts) - queues.count_unfinished(before.counts)
             # A proxy can hide the workers' connections, so also check that hardly any job finished.
-            if growth >= MIN_UNSERVED_SHARE * (after.counter - before.counter):
+            if growth >= MIN_UNSERVED_SHARE * _count_added(before, after):
                 growth_rates[queue] = growth / seconds
     return growth_rates
+
+
+def _count_added(before: QueueSize, after: QueueSize) -> int:
+    return max(0, after.counter - before.counter - after.duplicates)
 
 
 def _parse_info_float(info: Mapping[str, str], name: str) -> float:

@@ -39,7 +39,7 @@ from sturdis.model.render.redis_conf import ServerSetup
 from sturdis.model.report import Severity
 from sturdis.model.servers import ServerVersion
 from sturdis.model.spec import DEFAULT_IMAGES, Spec
-from sturdis.model.steps import Step, Steps, collect_steps, make_step
+from sturdis.model.steps import Step, Steps, collect_steps, keep_together, make_step
 from sturdis.text.units import capitalize, pluralize
 
 CLIENTS_WARN_PERCENT = 80
@@ -143,7 +143,9 @@ def _check_known_bugs(_spec: Spec, facts: ServerFacts) -> CheckResult:
         )
         defects.insert(0, rce_warning)
     problem = "this server version has " + " and ".join(issues)
-    fix = _suggest_bug_fix(facts, release, data_loss_bugs)
+    step = _suggest_bug_fix(facts, release, data_loss_bugs)
+    # The export that precedes such a step would otherwise read as the fix.
+    fix = keep_together("plan an upgrade, in this order" if step.may_lose_data else "", step)
     return warn_result(f"in {release}, {defects[0]}", fix, problem=problem, evidence=defects[1:])
 
 
