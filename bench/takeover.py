@@ -1,4 +1,4 @@
-"""Take over generated deployments through real Argo CD and the Prometheus Operator.
+"""Take over generated deployments from real Argo CD and Helm, with the Prometheus Operator.
 
 Needs `make cluster GITOPS=1`.
 """

@@ -22,7 +22,8 @@ from sturdis.cli.shared import debug, targets
 from sturdis.cli.shared.help import SharedOption, format_description, get_help_row
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.usage import get_command_usage
-from sturdis.deploy.gitops import tree
+from sturdis.deploy.gitops import previous_render, tree
+from sturdis.model.render import runbook
 from sturdis.model.render.objects import GitSource
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec_file
@@ -204,6 +205,7 @@ PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "environment.md": render_environment,
     "exit-codes.md": render_exit_codes,
     "metrics.md": render_metrics,
+    "operations.md": lambda: iter(runbook.load_sections().values()),
     "spec.md": render_spec_keys,
 }
 
@@ -215,7 +217,7 @@ def regenerate_page(name: str) -> str:
     return "".join((before, BEGIN, "\n", "\n\n".join(PAGES[name]()), "\n\n", END, after))
 
 
-def render_deployment(origin: str = "https://git.example/run-make-render.git") -> dict[str, str]:
+def render_deployment(origin: str = previous_render.EXAMPLE_ORIGIN) -> dict[str, str]:
     """Return the files of apps/infrastructure. `make render` puts a clone's origin into them."""
     spec = "apps/sturdis.yaml"
     file = load_spec_file(DOCS.parent / spec)

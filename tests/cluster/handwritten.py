@@ -58,6 +58,11 @@ class HandwrittenDeployment:
     """Whether the claim is an object of its own, instead of a template in the StatefulSet."""
     memory_limit: str = ""
     has_exporter: bool = False
+    metrics_port: str = "metrics"
+    label: str = "app"
+    """The key of the label that selects the pod. Its value is `redis`."""
+    service_name: str = ""
+    """The name of a separate headless Service that gives the pod its DNS name."""
 
     @classmethod
     def generated(cls, rng: random.Random):
@@ -78,7 +83,7 @@ class HandwrittenDeployment:
         )
 
     def objects(self, namespace):
-        labels = {"app": "redis"}
+        labels = {self.label: "redis"}
         claim = pods.claim(self.volume, self.size)
         if self.is_host_path:
             claim["spec"]["storageClassName"] = namespace
@@ -100,7 +105,7 @@ class HandwrittenDeployment:
             service["ports"] = [{"name": "redis", "port": 6379}, {"name": "metrics", "port": 9121}]
         address = {"clusterIP": "None"} if "headless" in self.surroundings else {}
         stateful_set = {
-            "serviceName": self.name,
+            "serviceName": self.service_name or self.name,
             "selector": {"matchLabels": labels},
             "template": {"metadata": {"labels": labels}, "spec": pod},
         }
@@ -115,6 +120,9 @@ class HandwrittenDeployment:
         )
 
     def _other_objects(self, service):
+        if self.service_name:
+            headless = service | {"clusterIP": "None"}
+            yield build_object("v1", "Service", self.service_name, spec=headless)
         if self.has_config_map:
             conf = "".join(f"{line}\n" for line in self._conf_lines())
             yield build_object("v1", "ConfigMap", f"{self.name}-config", data={"redis.conf": conf})
@@ -182,7 +190,7 @@ class HandwrittenDeployment:
 
     def _build_exporter(self):
         variables = [PASSWORD_VARIABLE] if self.password else []
-        ports = [{"name": "metrics", "containerPort": 9121}]
+        ports = [{"name": self.metrics_port, "containerPort": 9121}]
         return pods.container("exporter", images.EXPORTER, env=variables, ports=ports)
 
     @contextlib.contextmanager

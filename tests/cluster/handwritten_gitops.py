@@ -1,5 +1,6 @@
-"""Generated Git repositories from which Argo CD deploys a handwritten Redis."""
+"""Generated Git repositories from which Argo CD or Helm deploys a handwritten Redis."""
 
+import copy
 import random
 from dataclasses import dataclass, replace
 
@@ -7,6 +8,9 @@ from tests.cluster.handwritten import HandwrittenDeployment, build_object
 from tests.cluster.machine import argocd
 
 SEEDS = range(12)
+HELM_POSITIONS = (1, 3, 4)
+"""The seeds of each dozen that are Helm releases. The others still cover all risks of Argo CD."""
+PREFIX = "prod-"
 RELEASE_LABELS = {"release": "kube-prometheus-stack"}
 DESTINATIONS = {"server": "https://kubernetes.default.svc", "name": "in-cluster"}
 
@@ -40,11 +44,18 @@ class GitOpsDeployment:
     """Whether syncs prune, either by policy or because the user asks for it."""
     selects_by_label: bool = False
     """Whether Prometheus only selects ServiceMonitors and rules with `RELEASE_LABELS`."""
+    is_helm: bool = False
+    has_pod_monitor: bool = False
 
     @classmethod
     def generate(cls, seed):
         server = HandwrittenDeployment.generated(random.Random(seed))  # noqa: S311
-        is_shared = deal(seed, "shared", (False, False, True))
+        is_helm = seed % len(SEEDS) in HELM_POSITIONS
+        is_shared = deal(seed, "shared", (False, False, True)) and not is_helm
+        has_prefix = deal(seed, "prefix", (False, False, True)) and not is_helm
+        # All Applications share one namespace.
+        name = f"{PREFIX * has_prefix}queue{seed}"
+        service_name = deal(seed, "serviceName", ("", f"{name}-headless", f"{name}-pods"))
         surroundings = set(server.surroundings) - {"headless"}
         if deal(seed, "headless"):
             surroundings.add("headless")
@@ -53,7 +64,11 @@ class GitOpsDeployment:
         size, limit = deal(seed, "size", (("1Gi", "128Mi"), ("2Gi", "256Mi"), ("5Gi", "")))
         server = replace(
             server,
-            name=f"queue{seed}",  # all Applications share one namespace
+            name=name,
+            # Sturdis needs this label for itself.
+            label="app.kubernetes.io/name" if is_helm or has_prefix else "app",
+            service_name=service_name,
+            metrics_port=deal(seed, "port", ("metrics", "exporter")),
             has_separate_claim=deal(seed, "claim"),
             size=size,
             memory_limit=limit,
@@ -67,7 +82,9 @@ class GitOpsDeployment:
         return cls(
             server=server,
             profile=deal(seed, "profile", ("plain", "full")),
-            is_namespace_in_git=deal(seed, "Namespace in Git"),
+            is_helm=is_helm,
+            has_pod_monitor=deal(seed, "PodMonitor"),
+            is_namespace_in_git=deal(seed, "Namespace in Git") and not is_helm,
             is_secret_in_git=deal(seed, "secret", (False, True, True)),
             is_shared=is_shared,
             parent_directory=deal(seed, "directory", ("apps/infrastructure", "k8s")),
@@ -99,21 +116,30 @@ class GitOpsDeployment:
         """Return what distinguishes this deployment from the one that Sturdis would render."""
         server = self.server
         traits = {
-            "shared Application": self.is_shared,
+            "Helm": self.is_helm,
             "separate claim": server.has_separate_claim,
-            "Namespace in Git": self.is_namespace_in_git,
             "password": server.password,
             "Secret in Git": server.password and self.is_secret_in_git,
-            "other directory": self.parent_directory == "k8s",
-            "other project": self.project != "default",
-            "other branch": self.branch != "main",
-            "named destination": self.destination == "name",
-            "manual sync": not self.is_automated,
-            "no pruning": not self.prunes,
             "headless": "headless" in server.surroundings,
+            "second headless Service": server.service_name,
             "small": server.size == "1Gi",
             "monitor label": self.selects_by_label,
+            "PodMonitor": self.has_pod_monitor,
+            "other port name": server.metrics_port != "metrics",
         }
+        if not self.is_helm:
+            traits |= {
+                "Argo CD": True,
+                "name prefix": server.name.startswith(PREFIX),
+                "shared Application": self.is_shared,
+                "Namespace in Git": self.is_namespace_in_git,
+                "other directory": self.parent_directory == "k8s",
+                "other project": self.project != "default",
+                "other branch": self.branch != "main",
+                "named destination": self.destination == "name",
+                "manual sync": not self.is_automated,
+                "no pruning": not self.prunes,
+            }
         return [name for name, is_present in traits.items() if is_present]
 
     def build_objects(self):
@@ -130,6 +156,12 @@ class GitOpsDeployment:
             build_object(version, "ServiceMonitor", name, spec=monitor),
             build_object(version, "PrometheusRule", f"{name}-alerts", spec=rules),
         ]
+        if self.has_pod_monitor:
+            pods = {
+                "selector": {"matchLabels": {self.server.label: "redis"}},
+                "podMetricsEndpoints": [{"port": self.server.metrics_port}],
+            }
+            monitoring.append(build_object(version, "PodMonitor", f"{name}-pods", spec=pods))
         for item in monitoring:
             item["metadata"]["labels"] = labels | self.monitor_labels
         return [build_object("v1", "Namespace", self.namespace), *objects.values(), *monitoring]
@@ -143,6 +175,25 @@ class GitOpsDeployment:
             "ResourceQuota": False,
         }
         return optional.get(manifest["kind"], True)
+
+    def build_files(self, manifests):
+        """Return the contents of the directory that Argo CD or Helm deploys, by path."""
+        if self.is_helm:
+            chart = {"apiVersion": "v2", "name": "old", "version": "1.0.0"}
+            return {"Chart.yaml": [chart], "templates/objects.yaml": manifests}
+        prefixed = [item for item in manifests if item["metadata"]["name"].startswith(PREFIX)]
+        others = [item for item in manifests if item not in prefixed]
+        if not prefixed:
+            return {"objects.yaml": others}
+        base = copy.deepcopy(prefixed)
+        for metadata in (item["metadata"] for item in base):
+            metadata["name"] = metadata["name"].removeprefix(PREFIX)
+        return {
+            "kustomization.yaml": [{"resources": ["redis", *["objects.yaml"] * bool(others)]}],
+            "objects.yaml": others,
+            "redis/kustomization.yaml": [{"namePrefix": PREFIX, "resources": ["objects.yaml"]}],
+            "redis/objects.yaml": base,
+        }
 
     def build_application(self, origin):
         cluster = {self.destination: DESTINATIONS[self.destination]}

@@ -150,6 +150,8 @@ def _resource(namespace: str, token: Path, labels: dict[str, str]) -> dict[str, 
             "evaluationInterval": "1s",
             "serviceMonitorSelector": selector,
             "serviceMonitorNamespaceSelector": here,
+            "podMonitorSelector": selector,
+            "podMonitorNamespaceSelector": here,
             "ruleSelector": selector,
             "ruleNamespaceSelector": here,
             # It runs outside of the cluster.

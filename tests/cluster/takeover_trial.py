@@ -1,9 +1,10 @@
-"""Take over a generated deployment through real Argo CD, and check that nothing was lost.
+"""Take over a generated deployment from real Argo CD or Helm, and check that nothing was lost.
 
 Assertions have messages because `make bench` runs them without pytest.
 """
 
 import contextlib
+import json
 import time
 from dataclasses import dataclass
 
@@ -103,17 +104,22 @@ class _Trial:
         user.deploy_handwritten()
         self.start_client()
         self.wait_for_scrape_job()
-        settings = summarize_application(user.old_application)
+        settings = None if self.old.is_helm else summarize_application(user.old_application)
         objects = self.identify_objects()
         started_at = time.time()
 
-        steps = user.prepare() + user.render()
-        user.deploy_rendered(steps)
+        steps = user.prepare()
+        if self.old.is_helm:
+            user.run_helm("uninstall old --wait")
+        else:
+            steps += user.render()
+            user.deploy_rendered(steps)
         assert_unchanged(objects, self.identify_objects())
         self.live.kubectl("rollout", "status", f"statefulset/{self.name}", "--timeout=180s")
         self.check_jobs_and_endpoints()
         gap_seconds = self.client.longest_gap(started_at)
         user.run_last_step(steps)
+        self.check_dns_names()
         if self.old.is_shared:
             user.sync(user.old_application)  # the team's next release must not prune Redis
 
@@ -124,7 +130,8 @@ class _Trial:
             self.cluster, self.client.namespace, self.folder
         ) as server:
             jobs = self.check_jobs_and_endpoints()
-            self.check_applications(settings)
+            if settings:
+                self.check_applications(settings)
             self.check_monitoring(server)
         assert_unchanged(objects, self.identify_objects())
         return TrialResult(user.refusals, jobs, gap_seconds)
@@ -148,9 +155,12 @@ class _Trial:
         identities = {}
         for item in (*items, self.live.get("namespace", self.old.namespace)):
             meta = item["metadata"]
-            if meta["name"] == self.pod or "deletionTimestamp" in meta:
+            is_release = item.get("type") == "helm.sh/release.v1"
+            if meta["name"] == self.pod or "deletionTimestamp" in meta or is_release:
                 continue
-            identities[format_ref(item)] = meta["uid"]
+            # Without Argo CD, the client Service is recreated with a cluster IP.
+            if not (self.old.is_helm and format_ref(item) == f"service/{self.name}"):
+                identities[format_ref(item)] = meta["uid"]
             if item["kind"] == "Deployment":
                 identities[f"the generation of {format_ref(item)}"] = meta["generation"]
         (claim,) = (
@@ -190,6 +200,21 @@ class _Trial:
         assert not self.client.events("refused"), "Redis rejected jobs"
         return jobs
 
+    def check_dns_names(self):
+        self.user.log("check the DNS names")
+        server = self.old.server
+        hosts = [*self.services]
+        if server.service_name or "headless" in server.surroundings:
+            hosts.append(f"{self.pod}.{server.service_name or self.name}")
+        names = json.dumps([f"{host}.{self.old.namespace}.svc.cluster.local" for host in hosts])
+        program = f"Promise.all({names}.map(name => dns.promises.lookup(name)))"
+        command = ("exec", "-n", self.client.namespace, self.client.name, "--", "node", "-e")
+        wait_until(
+            lambda: self.cluster.try_kubectl(*command, program).returncode == 0,
+            f"{hosts} resolve",
+            every=1,
+        )
+
     def list_services_of(self, pod):
         return {
             item["metadata"]["labels"]["kubernetes.io/service-name"]
@@ -220,6 +245,9 @@ class _Trial:
         self.user.log("check the monitoring")
         query = f'redis_up{{namespace="{self.old.namespace}", pod="{self.pod}"}} == 1'
         wait_until(lambda: bool(server.query(query)), "Prometheus scrapes redis_up", seconds=60)
+        if self.old.has_pod_monitor:
+            old_query = f'redis_up{{job="{self.old.namespace}/{self.name}-pods"}} == 1'
+            wait_until(lambda: bool(server.query(old_query)), "the old PodMonitor scrapes it")
         rules = [rule["name"] for group in server.ask("rules")["groups"] for rule in group["rules"]]
         assert "RedisDown" in rules, f"Prometheus loaded only these rules: {rules}"
 

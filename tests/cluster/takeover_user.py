@@ -1,11 +1,13 @@
-"""A user who takes over an Argo CD deployment, and does only what the commands print."""
+"""A user who takes over from Argo CD or Helm, and does only what the commands print."""
 
 import re
+import shutil
 import time
 from pathlib import Path
 
 import yaml
 
+from tests import tiers
 from tests.cluster import gitops
 from tests.cluster.applying import extract_commands, run_in_shell
 from tests.cluster.clusters import Cluster
@@ -13,6 +15,7 @@ from tests.cluster.handwritten import PASSWORD
 from tests.cluster.handwritten_gitops import GitOpsDeployment, format_ref
 
 PREPARE = "sturdis apply --prepare --env prod --yes"
+ADOPT = "sturdis apply --adopt --env prod --yes"
 MAX_REFUSALS = 4
 
 
@@ -69,6 +72,9 @@ class TakeoverUser:
         if others:
             self.cluster.apply(*others, namespace=old.namespace)
         (self.repository.folder / old.directory).mkdir(parents=True)
+        if old.is_helm:
+            self._deploy_change("Deploy Redis")
+            return
         path = f"{old.parent_directory}/{old.application_name}.yaml"
         application = old.build_application(self.repository.git("remote", "get-url", "origin"))
         (self.repository.folder / path).write_text(yaml.safe_dump(application))
@@ -78,9 +84,22 @@ class TakeoverUser:
         self.old_application.until(lambda status: gitops.is_settled(status, self.commit))
 
     def _push_manifests(self, message):
-        file = self.repository.folder / self.old.directory / "objects.yaml"
-        file.write_text(yaml.safe_dump_all(self.manifests.values()))
+        directory = self.repository.folder / self.old.directory
+        shutil.rmtree(directory)
+        for path, documents in self.old.build_files([*self.manifests.values()]).items():
+            (directory / path).parent.mkdir(parents=True, exist_ok=True)
+            (directory / path).write_text(yaml.safe_dump_all(documents))
         self.commit = self.repository.push(message)
+
+    def _deploy_change(self, message):
+        self._push_manifests(message)
+        if self.old.is_helm:
+            self.run_helm(f"upgrade --install old {self.old.directory} --wait")
+        else:
+            self.sync(self.old_application)
+
+    def run_helm(self, arguments):
+        self.run_command(f"{tiers.helm()} -n {self.old.namespace} {arguments}")
 
     def sync(self, application):
         """Make Argo CD compare the last commit, and start a sync unless that is automated."""
@@ -95,7 +114,7 @@ class TakeoverUser:
         previous = ""
         while True:
             self.repository.spec.write_text(yaml.safe_dump(self.config))
-            code, output = self.try_command(PREPARE)
+            code, output = self.try_command(ADOPT if self.old.is_helm else PREPARE)
             if block := find_commands(output, r"\w+: [{\[]"):
                 self.blocks += 1
                 assert self.blocks == 1, f"--prepare suggested a second block\n{output}"
@@ -112,17 +131,33 @@ class TakeoverUser:
     def _follow_refusal(self, output):
         for command in find_commands(output, r"(.*\| )?kubectl "):
             self.run_command(command)
+        if self._edit_manifests(" ".join(output.split())):
+            self._deploy_change("Prepare the takeover")
+            if not self.old.is_helm:
+                self.old_application.until(lambda status: gitops.last_synced(status) == self.commit)
         if "- prune/required:" in output:
             return  # the first hand-over step is to repeat the command until this is gone
         if step := re.search(r"Remove (.*) from the manifests of", output):
             self._hand_over(re.findall(r"\w+/[-\w]+", step[1]))
 
+    def _edit_manifests(self, advice):
+        """Make the changes that the advice asks for, and return whether there are any."""
+        selectors = re.findall(r"(?i)for (\S+): change its selector to (\{.*?\})", advice)
+        for ref, text in selectors:
+            spec, labels = self.manifests[ref]["spec"], yaml.safe_load(text)
+            field = "podSelector" if "podSelector" in spec else "selector"
+            spec[field] = labels if ref.startswith("service/") else {"matchLabels": labels}
+        protections = re.findall(r"`(\S+): (\S+)` to the manifests of (.*?), and deploy", advice)
+        for key, value, refs in protections:
+            for ref in refs.split(", "):
+                self.manifests[ref]["metadata"]["annotations"] = {key: value}
+        return bool(selectors or protections)
+
     def _hand_over(self, refs):
         removed = [ref for ref in refs if self.manifests.pop(ref, None)]
         assert removed, "the hand-over steps list no manifest that is still in Git"
         self.log(f"remove from {self.old.directory}: {' '.join(removed)}")
-        self._push_manifests("Hand over Redis")
-        self.sync(self.old_application)
+        self._deploy_change("Hand over Redis")
 
     def render(self):
         """Render and push the manifests, and return what was printed."""
@@ -143,6 +178,8 @@ class TakeoverUser:
             commands = find_commands(steps, r"kubectl .* --cascade=orphan")
             assert commands, "the sync failed, and no printed step deletes the StatefulSet"
             self.run_command(commands[0])
+            if step := re.search(r"\d\. Label the pod.*\n +(sturdis .*)", steps):
+                self.run_command(f"{step[1]} --yes")
             self.sync(self.application)
             self._wait_for_sync(lambda _status: False)
 

@@ -20,6 +20,9 @@ RISKS = {
     "shared-namespace": {"shared Application": True, "Namespace in Git": True},
     "replaced-source": {"other project": True, "other branch": True, "shared Application": False},
     "replaced-policy": {"named destination": True, "manual sync": True},
+    "label-conflict": {"name prefix": True, "second headless Service": True},
+    "old-monitor": {"PodMonitor": True, "other port name": True},
+    "helm-dns-name": {"Helm": True, "second headless Service": True},
     "wrong-size": {"small": True, "separate claim": False},
 }
 
@@ -27,7 +30,8 @@ RISKS = {
 @pytest.mark.parametrize("risk", RISKS)
 def test_benchmark_seeds_cover_known_risks(risk):
     deployments = [GitOpsDeployment.generate(seed).list_traits() for seed in SEEDS]
-    assert RISKS[risk] in [{name: name in traits for name in RISKS[risk]} for traits in deployments]
+    wanted = {"Helm": False} | RISKS[risk]
+    assert wanted in [{name: name in traits for name in wanted} for traits in deployments]
 
 
 @pytest.mark.tier("gitops")

@@ -348,6 +348,8 @@ def find_drift(wanted: Any, live: Any, path: FieldPath = ()) -> Iterator[Drift]:
 def _may_be_filled_in(path: FieldPath) -> bool:
     """Return whether others may add a field. Items such as volumes need no exact match."""
     *_, parent, key = ("", *path)
+    if path[:-1] == ("spec", "ports"):
+        return True  # An adopted Service keeps its other ports, which old scrapers may still use.
     return not isinstance(key, ListItemKey) and (
         isinstance(parent, ListItemKey) or parent not in EXACT_MATCH_FIELDS
     )

@@ -105,11 +105,14 @@ def test_full_node_is_rejected_until_the_limit_is_lowered():
     assert old.list_blocking(*lines) == set()
 
 
-@pytest.mark.parametrize(("host", "is_refused"), [("redis-0.db", True), ("redis-0.db-2", False)])
-def test_client_of_the_old_dns_name_is_found(host, is_refused):
+@pytest.mark.parametrize("cluster_ip", ["None", "10.0.0.7"])
+def test_dns_name_of_the_old_pod_is_kept(cluster_ip):
     old = OldDeployment()
-    old.add("Pod", "worker", containers=[{"env": [{"value": f"redis://{host}:6379"}]}])
-    assert ("pod/dnsName" in old.list_blocking()) == is_refused
+    old.add("Service", "db", clusterIP=cluster_ip)
+    assert old.list_blocking() == ({"pod/dnsName"} if cluster_ip == "None" else set())
+    lines = old.suggest(read_spec()).lines
+    assert ("serviceName: db" in "".join(lines)) == (cluster_ip == "None")
+    assert old.list_blocking(*lines) == set()
 
 
 @pytest.mark.parametrize(

@@ -293,14 +293,6 @@ def test_network_policy_in_another_namespace_requires_old_labels(rule):
     assert old.list_blocking(*old.suggest(read_spec()).lines) == set()
 
 
-def test_old_dns_name_is_found_in_a_config_map():
-    old = OldDeployment()
-    old.inventory["config_maps"] = [
-        make_object("ConfigMap", "web") | {"data": {"HOST": "redis-0.db"}}
-    ]
-    assert old.list_blocking() == {"pod/dnsName"}
-
-
 @pytest.mark.parametrize("is_takeover", [False, True])
 def test_secret_may_arrive_with_the_sync_unless_its_password_must_be_tested(is_takeover):
     spec = read_spec(SECURED, "takeover: {accept: [secret/login]}")

@@ -29,6 +29,16 @@ pytestmark = pytest.mark.pure
             {"a": [{"name": "p", "n": 1}]},
             ["a[1] nothing, not {name: p, n: 2}"],
         ),
+        (
+            {"spec": {"ports": [{"name": "p"}]}},
+            {"spec": {"ports": [{"name": "p"}, {"name": "q"}]}},
+            [],
+        ),
+        (
+            {"spec": {"ports": [{"name": "p"}]}},
+            {"spec": {"ports": [{"name": "q"}]}},
+            ["spec.ports[p] nothing, not {name: p}"],
+        ),
         ({"a": [1, 2]}, {"a": [1]}, ["a [1], not [1, 2]"]),
         ({"a": [1]}, {"a": [1, 2]}, ["a [1, 2], not [1]"]),
         ({"a": [{"x": 1}]}, {"a": [{"x": 1, "filled": "in"}]}, []),

@@ -53,7 +53,8 @@ def read_runbooks() -> dict[str, str]:
 @every_alert
 def test_each_alert_has_a_runbook_with_diagnosis_and_fix(alert):
     runbook = read_runbooks()[alert.name]
-    assert alert.to_rule()["annotations"]["runbook"] == f"docs/operations.md#{alert.name.lower()}"
+    link = alert.to_rule(Spec())["annotations"]["runbook"]
+    assert link == f"apps/infrastructure/redis/RUNBOOK.md#{alert.name.lower()}"
     for part in ("**Meaning.**", "**Impact.**", "**Diagnosis.**", "**Mitigation.**"):
         assert part in runbook, part
 
@@ -64,7 +65,7 @@ def test_every_runbook_has_an_alert():
 
 
 def test_includes_alerts_of_the_reference_deployment():
-    rules = {alert.name: alert.to_rule() for alert in monitoring.build_alerts(Spec())}
+    rules = {alert.name: alert.to_rule(Spec()) for alert in monitoring.build_alerts(Spec())}
     for name in ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh"):
         assert rules[name]["for"] == "5m"
     assert rules["RedisConnectionsHigh"]["expr"].endswith(" > 100")

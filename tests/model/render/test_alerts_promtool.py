@@ -209,7 +209,7 @@ def test_two_deployments_in_one_prometheus_do_not_mix(other, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", [Spec(), SPEC], ids=["defaults", "with-queues"])
 def test_rules_pass_promtool_check(spec, tmp_path):
-    rules = [alert.to_rule() for alert in monitoring.build_alerts(spec)]
+    rules = [alert.to_rule(spec) for alert in monitoring.build_alerts(spec)]
     assert promtool.check(rules, tmp_path) == ""
     assert "parse error" in promtool.check([rules[0] | {"expr": "redis_up =="}], tmp_path)
     broken = rules[0] | {"annotations": {"summary": "{{ $valve }}"}}

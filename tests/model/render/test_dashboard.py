@@ -91,7 +91,7 @@ def test_links_lead_to_panels_and_runbooks_that_exist():
     document = "https://wiki.example/runbooks"
     spec = replace(SPEC, monitoring=replace(SPEC.monitoring, runbook_url=document))
     runbooks = {link["url"] for link in collect_links(spec) if link["url"].startswith(document)}
-    alerts = {alert.to_rule(document)["annotations"]["runbook_url"] for alert in build_alerts(spec)}
+    alerts = {alert.to_rule(spec)["annotations"]["runbook_url"] for alert in build_alerts(spec)}
     assert runbooks < alerts
     assert len(runbooks) == 5
 

@@ -58,8 +58,8 @@ def test_renders_at_most_300_lines_and_three_alerts(more, tmp_path):
     assert alerts == {"RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh"}
     assert "- --appendonly yes\n" in text
     assert '\\"' not in text
-    runbooks = {f"docs/operations.md#{alert.lower()}" for alert in alerts}
-    assert set(re.findall(r'docs/[^\s"]*', text)) == runbooks
+    runbooks = {f"apps/infrastructure/redis/RUNBOOK.md#{alert.lower()}" for alert in alerts}
+    assert set(re.findall(r'(?:docs|apps/infrastructure)/[^\s"]*', text)) == runbooks
     uncommented = re.findall(r"(?m)^ *- --(\S+) [^#\n]*$", text)
     assert uncommented == ["appendonly", "appendfsync", "maxmemory-policy"]
 

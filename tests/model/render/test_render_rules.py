@@ -279,7 +279,7 @@ def parses_identically(text: str) -> bool:
 @settings(max_examples=25)
 def test_any_valid_config_parses_as_both_yaml_versions(file):
     for path, text in tree.render_tree(file, SOURCE).items():
-        assert parses_identically(text), path
+        assert path.endswith(".md") or parses_identically(text), path
     for deployment in (file.base, *file.environments.values()):
         manifests = objects.deployment(deployment.spec)
         text = yamltext.dump_documents(manifests.values())

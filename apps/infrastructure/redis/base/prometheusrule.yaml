@@ -18,7 +18,7 @@ spec:
       annotations:
         summary: "redis/redis is down, or its exporter is"
         description: "For 5 minutes the server has not answered, or has been loading its data. No jobs are added or processed, unless only the exporter is down."
-        runbook: "docs/operations.md#redisdown"
+        runbook: "apps/infrastructure/redis/RUNBOOK.md#redisdown"
     - alert: RedisConnectionsHigh
       expr: 'redis_connected_clients{namespace="redis",job="redis"} > 100'
       for: 5m
@@ -26,7 +26,7 @@ spec:
       annotations:
         summary: "redis/redis has more than 100 connections"
         description: "Connections: {{ $value }}. A queue opens one and a worker two; a number that keeps growing is a leak."
-        runbook: "docs/operations.md#redisconnectionshigh"
+        runbook: "apps/infrastructure/redis/RUNBOOK.md#redisconnectionshigh"
     - alert: RedisMemoryHigh
       expr: 'redis_memory_used_bytes{namespace="redis",job="redis"} / (redis_memory_max_bytes{namespace="redis",job="redis"} > 0) > 0.8'
       for: 5m
@@ -34,4 +34,4 @@ spec:
       annotations:
         summary: "redis/redis uses more than 80% of maxmemory"
         description: "Used: {{ $value | humanizePercentage }} of maxmemory, which is 614.4Mi in sturdis.yaml. At 100%, new jobs are rejected."
-        runbook: "docs/operations.md#redismemoryhigh"
+        runbook: "apps/infrastructure/redis/RUNBOOK.md#redismemoryhigh"

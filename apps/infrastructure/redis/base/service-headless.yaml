@@ -12,11 +12,9 @@ spec:
   type: ClusterIP
   clusterIP: None
   publishNotReadyAddresses: true  # an exporter that is not ready must not cut clients off
-  selector:
-    app.kubernetes.io/name: redis
-    app.kubernetes.io/managed-by: sturdis
+  selector: {statefulset.kubernetes.io/pod-name: redis-0}
   ports:
-  - {name: redis, protocol: TCP, port: 6379, targetPort: redis}
+  - {name: redis, protocol: TCP, port: 6379, targetPort: 6379}
   - name: metrics
     protocol: TCP
     port: 9121

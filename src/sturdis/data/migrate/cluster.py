@@ -190,7 +190,7 @@ def _connect_new_server(  # noqa: PLR0917  one caller
     host = _get_service_hostname(Ref(SERVICE, spec.name, spec.namespace))
     client_address = Address(host, port, username=user, password=login, tls=source.tls)
     internal_endpoint = (
-        f"{deployment.pod.name}.{metadata.headless_name(spec)}.{spec.namespace}.svc",
+        f"{metadata.first_pod_host(spec)}.{spec.namespace}.svc",
         port,
     )
     try:

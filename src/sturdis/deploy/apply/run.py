@@ -206,18 +206,12 @@ def _prepare_takeover(
     """Add the step that labels the pod, and the instructions for the sync."""
     warnings += takeover.iter_warnings(spec, facts)
     label = plan.plan_label_step(spec, facts)
-    is_handwritten = takeover.is_handwritten(spec, facts)
-    if label and takeover.has_selector_conflict(spec, facts):
-        warnings.append(
-            "the pod was not labeled yet, because the new labels would remove it from the "
-            "current Service\n"
-            "after the sync has replaced that Service, run this command again:\n"
-            f"  {facts.adopt_command}"
-        )
-    elif label:
+    # Those labels would remove the pod from a Service until the sync has replaced that.
+    must_wait = bool(label) and takeover.has_selector_conflict(spec, facts)
+    if label and not must_wait:
         steps.append(label)
-    if is_handwritten:
-        next_steps = hand_over.takeover_steps(spec, facts.commands)
+    if must_wait or takeover.is_handwritten(spec, facts):
+        next_steps = hand_over.takeover_steps(spec, facts.commands, needs_label=must_wait)
         warnings.append(
             "the sync will not complete on its own\n"
             f"after you push, follow these steps:\n{hand_over.format_numbered_steps(next_steps)}"

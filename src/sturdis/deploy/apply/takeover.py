@@ -11,7 +11,7 @@ from sturdis.errors import ClusterError, DataError
 from sturdis.model import replies, servers
 from sturdis.model import spec as specs
 from sturdis.model.facts import Unavailable
-from sturdis.model.manifests import SERVICE, Manifest, Ref, get_claim_names
+from sturdis.model.manifests import SERVICE, Manifest, get_claim_names
 from sturdis.model.render import metadata, workload
 from sturdis.model.servers import ServerChange, ServerChangeVerdict
 from sturdis.model.spec import Spec
@@ -164,11 +164,12 @@ def _format_migration_advice(spec: Spec, facts: ApplyFacts) -> str:
 
 
 def has_selector_conflict(spec: Spec, facts: ApplyFacts) -> bool:
-    """Return whether the client Service's selector conflicts with the labels Sturdis sets."""
-    service = facts.live.get(Ref(SERVICE, spec.name, spec.namespace))
-    selector = (service["spec"].get("selector") or {}) if service else {}
+    """Return whether the new labels would remove the pod from a Service that the sync replaces."""
+    services = (live for ref, live in facts.live.items() if live and ref.kind == SERVICE)
     return any(
-        selector.get(key, expected) != expected for key, expected in metadata.selector(spec).items()
+        (service["spec"].get("selector") or {}).get(key, expected) != expected
+        for service in services
+        for key, expected in metadata.selector(spec).items()
     )
 
 
@@ -193,12 +194,6 @@ def takeover_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
                 "annotate", f"statefulset/{spec.name}", "=".join(pruning.PROTECTIONS["Helm"])
             )
         )
-    if old_name := find_obsolete_dns_service(spec, facts, live):
-        pod = metadata.pod_name(spec)
-        yield (
-            f"the DNS name {pod}.{old_name} will stop working\n"
-            f"if clients use it, switch them to the Service {spec.name} first"
-        )
     containers = live["spec"]["template"]["spec"]["containers"]
     args = [arg for container in containers for arg in get_command_line(container)]
     has_password = any("requirepass" in arg for arg in args)
@@ -206,14 +201,6 @@ def takeover_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
         has_password = facts.running.needs_password
     if spec.access.password_secret is None and has_password:
         yield "the running server requires a password, but the new one will not"
-
-
-def find_obsolete_dns_service(spec: Spec, facts: ApplyFacts, live: Manifest) -> str:
-    """Return the old pod's headless Service name if its DNS name will stop working."""
-    name = str(live["spec"].get("serviceName") or "")
-    service = facts.live.get(Ref(SERVICE, name, spec.namespace))
-    has_cluster_ip = service is not None and service["spec"].get("clusterIP") != "None"
-    return "" if has_cluster_ip or name == metadata.headless_name(spec) else name
 
 
 def get_command_line(container: Mapping[str, Any]) -> list[str]:

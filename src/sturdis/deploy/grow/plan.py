@@ -35,7 +35,7 @@ from sturdis.model.manifests import (
     Manifest,
     Ref,
 )
-from sturdis.model.render import metadata
+from sturdis.model.render import metadata, objects
 from sturdis.model.render.downtime import restart_notice
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
@@ -303,7 +303,7 @@ def _find_helm_release(spec: Spec, facts: ApplyFacts) -> str:
     """Return the Helm release name, or an empty string if there is none or GitOps is used."""
     # The Service stays while the StatefulSet is deleted for the upgrade.
     service = facts.live.get(Ref(manifests.SERVICE, metadata.headless_name(spec), spec.namespace))
-    if service is None or service["spec"].get("selector") != metadata.selector(spec):
+    if service is None or not objects.is_labeled_for_helm(service):
         return ""
     return "" if find_gitops_tool(facts) else kubernetes_owners.get_helm_release(service)
 

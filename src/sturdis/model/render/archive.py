@@ -196,7 +196,7 @@ def server_url(spec: Spec) -> str:
 
     The backup uses this address to identify the server, so it is the same with or without Sentinel.
     """
-    return _build_url(spec, f"{metadata.pod_name(spec)}.{metadata.headless_name(spec)}", REDIS_PORT)
+    return _build_url(spec, metadata.first_pod_host(spec), REDIS_PORT)
 
 
 def sentinel_url(spec: Spec) -> str:

@@ -68,7 +68,7 @@ def build_dashboard_json(spec: Spec) -> Manifest:
     """Build the Grafana dashboard JSON model."""
     qualified_name = f"{spec.namespace}/{spec.name}"
     return {
-        "uid": _compute_uid(spec),
+        "uid": compute_uid(spec),
         "title": f"Redis {qualified_name}",
         "tags": ["redis", "bullmq", metadata.FIELD_MANAGER],
         "schemaVersion": SCHEMA_VERSION,
@@ -82,7 +82,8 @@ def build_dashboard_json(spec: Spec) -> Manifest:
     }
 
 
-def _compute_uid(spec: Spec) -> str:
+def compute_uid(spec: Spec) -> str:
+    """Return the dashboard's ID in Grafana. The Helm chart computes it too."""
     digest = hashlib.sha256(f"{spec.namespace}/{spec.name}".encode()).hexdigest()
     return f"sturdis-{digest[:12]}"
 
@@ -303,7 +304,7 @@ def _iter_panel_links(spec: Spec, panel: Panel, ids: Mapping[str, int]) -> Itera
         yield {"title": f"What to do: {panel.alert}", "url": url, "targetBlank": True}
     if panel.cause:
         current_view = "${__url_time_range}&${__all_variables}"
-        url = f"/d/{_compute_uid(spec)}?viewPanel={ids[panel.cause]}&{current_view}"
+        url = f"/d/{compute_uid(spec)}?viewPanel={ids[panel.cause]}&{current_view}"
         yield {"title": f"Possible cause: {panel.cause}", "url": url}
 
 

@@ -92,8 +92,11 @@ def get_password_secret(stateful_set: Manifest) -> str | None:
     return None
 
 
-def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
-    """Return the steps to follow after rendered manifests have replaced handwritten ones."""
+def takeover_steps(spec: Spec, commands: Commands, *, needs_label: bool = False) -> tuple[str, ...]:
+    """Return the steps to follow after rendered manifests have replaced handwritten ones.
+
+    `needs_label` means that the pod is known to lack the new labels.
+    """
     orphan = commands.kubectl("delete", "statefulset", spec.name, "--cascade=orphan")
     prepare = commands.sturdis("apply", "--prepare")
     verify = commands.sturdis("verify")
@@ -102,12 +105,13 @@ def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
     policy = spec.gitops.sync_policy
     automated = {} if policy is None else policy.get("automated")
     start = "start a sync, and " if automated is None or automated.get("enabled") is False else ""
+    condition = "" if needs_label else "if the pod was not labeled, or has been replaced since, "
     return (
         (
             f"{start}wait until the sync fails on the StatefulSet, then delete the StatefulSet:\n"
             f"  {orphan}"
         ),
-        f"if the pod was replaced after you prepared it, label the new pod:\n  {prepare}",
+        f"{condition}label the pod, so that the new StatefulSet adopts it:\n  {prepare}",
         f"if Argo CD has stopped retrying, click Sync, or run:\n  argocd app sync {spec.name}",
         (
             "when the new pod is ready, check that the Services and Prometheus reach it:\n"

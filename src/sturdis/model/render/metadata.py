@@ -27,6 +27,9 @@ PREVIOUS_PASSWORD_KEY = "previous-password"  # noqa: S105  the name of a key in 
 """Optional Secret key for the previous application password, which remains valid during a rotation.
 """
 
+APPS_DIR = "apps/infrastructure"
+"""Directory of a Git repository that contains the Kustomize trees."""
+
 CONFIG_FOLDER = "/etc/redis"
 DATA_FOLDER = "/data"
 RUN_FOLDER = "/run/redis"
@@ -91,9 +94,21 @@ def anti_affinity(*avoided: tuple[int, dict[str, str]]) -> Manifest:
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
 
 
+def service_name(spec: Spec) -> str:
+    """Return the StatefulSet's `serviceName`, which is a part of each pod's DNS name."""
+    return spec.pod.service_name or f"{spec.name}-{HEADLESS_COMPONENT}"
+
+
 def headless_name(spec: Spec) -> str:
-    """Return the name of the Service that gives the pod its own DNS name."""
-    return f"{spec.name}-{HEADLESS_COMPONENT}"
+    """Return the name of the headless Service, which the client Service cannot share."""
+    name = service_name(spec)
+    return f"{name}-{HEADLESS_COMPONENT}" if name == spec.name else name
+
+
+def first_pod_host(spec: Spec) -> str:
+    """Return a name, within the namespace, that resolves to the first pod even if it is unready."""
+    headless = headless_name(spec)
+    return f"{pod_name(spec)}.{headless}" if headless == service_name(spec) else headless
 
 
 SENTINEL_POD_COUNT = 3

@@ -1,6 +1,6 @@
 """Renders the Prometheus ServiceMonitor and alerting rules."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Literal
 
 from msgspec import Struct
@@ -8,7 +8,7 @@ from msgspec import Struct
 from sturdis.model import manifests
 from sturdis.model import spec as specs
 from sturdis.model.manifests import Manifest
-from sturdis.model.render import metadata, plain, pod_scripts
+from sturdis.model.render import metadata, plain, pod_scripts, runbook
 from sturdis.model.render.sentinel_conf import QUORUM
 from sturdis.model.spec import Spec
 from sturdis.text import units
@@ -61,10 +61,6 @@ def build_job_count_query(spec: Spec, kind: str) -> str:
     return f"max by (namespace, job, queue) ({relabeled})"
 
 
-RUNBOOK_PATH = "docs/operations.md"
-"""Path to the runbook, which has a section for each alert."""
-
-
 def build_runbook_link(alert: str, document: str) -> str:
     """Return the link to an alert's section in the runbook document."""
     return f"{document}#{alert.lower()}"
@@ -101,17 +97,10 @@ class Alert(Struct, frozen=True):
     summary: str
     description: str
 
-    def to_rule(self, runbooks: str | None = None) -> Manifest:
-        """Return the alert as a rule for Prometheus.
-
-        Args:
-            runbooks: The runbook URL, or None to use its path in the repository.
-        """
-        link = {
-            "runbook_url" if runbooks else "runbook": build_runbook_link(
-                self.name, runbooks or RUNBOOK_PATH
-            )
-        }
+    def to_rule(self, spec: Spec) -> Manifest:
+        """Return the alert as a rule for Prometheus."""
+        url = spec.monitoring.runbook_url
+        link = build_runbook_link(self.name, url or runbook.get_path(spec))
         return {
             "alert": self.name,
             "expr": self.expr,
@@ -120,19 +109,25 @@ class Alert(Struct, frozen=True):
             "annotations": {
                 "summary": self.summary,
                 "description": self.description,
-                **link,
+                "runbook_url" if url else "runbook": link,
             },
         }
 
 
 def build_prometheus_rule(spec: Spec) -> Manifest:
     """Build the PrometheusRule containing all of the deployment's alerts."""
-    rules = [alert.to_rule(spec.monitoring.runbook_url) for alert in build_alerts(spec)]
+    rules = [alert.to_rule(spec) for alert in build_alerts(spec)]
     group = {"name": f"{spec.namespace}.{spec.name}", "rules": rules}
     return manifests.PROMETHEUS_RULE.build_manifest(
         metadata=_build_metadata(spec),
         spec={"groups": [group]},
     )
+
+
+def render_runbook(deployments: Iterable[Spec]) -> dict[str, str]:
+    """Return the runbook for the alerts of these deployments by file name."""
+    names = {alert.name for spec in deployments for alert in build_alerts(spec)}
+    return {runbook.FILENAME: runbook.render_file(names)}
 
 
 def build_alerts(spec: Spec) -> Iterator[Alert]:

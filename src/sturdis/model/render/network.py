@@ -75,8 +75,7 @@ def _build_direct_service(
     A failing exporter makes the pod unready, but must not cut off clients. Also, replicated servers
     have to reach each other before they can become ready.
     """
-    # kube-score does not know the pod-name label that the StatefulSet controller adds.
-    annotations = {} if metadata.is_plain(spec) else {"kube-score/ignore": "service-targets-pod"}
+    annotations = _build_pod_name_annotations(spec)
     return manifests.SERVICE.build_manifest(
         metadata=metadata.build_metadata(spec, name, component=component, annotations=annotations),
         spec={
@@ -88,20 +87,31 @@ def _build_direct_service(
     )
 
 
+def _build_pod_name_annotations(spec: Spec) -> dict[str, str]:
+    """kube-score does not know the pod-name label that the StatefulSet controller adds."""
+    return {} if metadata.is_plain(spec) else {"kube-score/ignore": "service-targets-pod"}
+
+
 def build_headless_service(spec: Spec) -> Manifest:
     """Return the headless Service for pod DNS names and metrics. It includes unready pods."""
+    # Like the client Service, it must find the pod of an adopted StatefulSet.
+    is_single = not metadata.is_replicated(spec)
+    target_port = {"targetPort": spec.monitoring.exporter.port_name}
     return manifests.SERVICE.build_manifest(
         metadata=metadata.build_metadata(
-            spec, metadata.headless_name(spec), component=metadata.HEADLESS_COMPONENT
+            spec,
+            metadata.headless_name(spec),
+            component=metadata.HEADLESS_COMPONENT,
+            annotations=_build_pod_name_annotations(spec) if is_single else {},
         ),
         spec={
             "type": "ClusterIP",
             "clusterIP": "None",
             "publishNotReadyAddresses": True,
-            "selector": metadata.selector(spec),
+            "selector": (metadata.pod_name_selector if is_single else metadata.selector)(spec),
             "ports": [
-                build_service_port("redis", REDIS_PORT),
-                build_service_port("metrics", workload.exporter_port(spec)),
+                build_service_port("redis", REDIS_PORT) | {"targetPort": REDIS_PORT},
+                build_service_port("metrics", workload.exporter_port(spec)) | target_port,
             ],
         },
     )
@@ -172,11 +182,12 @@ def build_network_policy(spec: Spec) -> Manifest:
         peers.append({"podSelector": {"matchLabels": metadata.selector(spec)}})
     prometheus = {"namespaceSelector": {}, "podSelector": {"matchLabels": PROMETHEUS_POD_LABELS}}
     ports = [{"protocol": "TCP", "port": entry["name"]} for entry in client_ports(spec)]
+    metrics_port = spec.monitoring.exporter.port_name
     return build_ingress_policy(
         metadata.build_metadata(spec, spec.name),
         metadata.selector(spec),
         {"from": peers, "ports": ports},
-        {"from": [prometheus], "ports": [{"protocol": "TCP", "port": "metrics"}]},
+        {"from": [prometheus], "ports": [{"protocol": "TCP", "port": metrics_port}]},
         *([_build_restore_ingress_rule(spec)] if spec.archive.store else []),
     )
 

@@ -1,6 +1,7 @@
 """Assemble a deployment's Kubernetes objects and look up their names."""
 
 import copy
+import posixpath
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -136,7 +137,16 @@ def relabel_for_helm(manifest: Manifest) -> Manifest:
         label_sets.append(installed["spec"]["selector"]["matchLabels"])
     for labels in label_sets:
         labels[metadata.MANAGED_BY_LABEL] = "Helm"
+    if installed["kind"] == manifests.PROMETHEUS_RULE.kind:
+        for rule in (rule for group in installed["spec"]["groups"] for rule in group["rules"]):
+            if path := rule["annotations"].get("runbook"):  # the chart has its own copy
+                rule["annotations"]["runbook"] = posixpath.basename(path)
     return installed
+
+
+def is_labeled_for_helm(live: Manifest) -> bool:
+    """Return whether an object is from a chart. After a takeover, only its annotations say so."""
+    return (live["metadata"].get("labels") or {}).get(metadata.MANAGED_BY_LABEL) == "Helm"
 
 
 STORAGE_CLASS_NAME = "longhorn-replicated"
@@ -169,6 +179,8 @@ class GitSource(Struct, frozen=True):
     repo_url: str
     folder: str = ""
     """The manifest directory within the repository, or empty for the root."""
+    revision: str = ""
+    """Replaces the default of `gitops.revision`."""
 
 
 def build_argocd_application(spec: Spec, source: GitSource, path: str) -> Manifest:
@@ -191,7 +203,7 @@ def build_argocd_application(spec: Spec, source: GitSource, path: str) -> Manife
             "project": spec.gitops.project,
             "source": {
                 "repoURL": source.repo_url,
-                "targetRevision": spec.gitops.revision,
+                "targetRevision": source.revision or spec.gitops.revision,
                 "path": f"{source.folder}/{path}" if source.folder else path,
             },
             "destination": {

@@ -80,6 +80,7 @@ def _iter_omission_warnings(spec: Spec) -> Iterator[str]:
         "engine.settings": spec.engine.settings,
         "pod.labels": spec.pod.labels,
         "pod.annotations": spec.pod.annotations,
+        "pod.serviceName": spec.pod.service_name,
     }
     if omitted := [name for name, is_enabled in features.items() if is_enabled]:
         yield f"not rendered for these servers: {', '.join(omitted)}"

@@ -18,6 +18,11 @@ from sturdis.model.spec import Spec
 
 RANDOM_PASSWORD = "$(openssl rand -hex 32)"  # noqa: S105  a shell expression
 
+TAKEOVER_ADVICE = (
+    "\nTo find out which applies, and what else a takeover needs, check the running server:\n"
+    f"  {Commands().sturdis('apply', '--prepare', '--dry-run')}"
+)
+
 
 class Destination(Enum):
     """What the output replaces, unless that is a render with a known Secret."""
@@ -48,6 +53,7 @@ def choose_secret(spec: Spec, previous: str | Destination, environment: str = ""
     elif previous is Destination.NEW or metadata.is_replicated(spec):
         name = default
     else:
+        is_takeover = previous is Destination.HANDWRITTEN
         raise SpecError(
             "spec.access",
             f"the config file does not say whether {spec.name} has a password"
@@ -56,7 +62,7 @@ def choose_secret(spec: Spec, previous: str | Destination, environment: str = ""
             do="add one of these settings to sturdis.yaml. To require the password in a Secret:\n"
             f"  access: {{passwordSecret: {default}}}\n"
             "To run without a password, so that any pod can read and delete all jobs:\n"
-            "  access: {open: true}",
+            "  access: {open: true}" + (TAKEOVER_ADVICE if is_takeover else ""),
         )
     return structs.replace(spec, access=structs.replace(spec.access, password_secret=name))
 

@@ -76,7 +76,7 @@ def render_sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
     address_comments = "".join(f"# address {number} {hosts[number]}\n" for number in numbers)
     servers = [(host, REDIS_PORT) for host in hosts]
     peers = [
-        (hosts[number], SentinelPeer(SENTINEL_PORT, _derive_sentinel_id(spec, number)))
+        (hosts[number], SentinelPeer(SENTINEL_PORT, derive_sentinel_id(spec, number)))
         for number in numbers
     ]
     for number in numbers:
@@ -95,7 +95,7 @@ def render_sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
         yield conf_name(number), f"{address_comments}{sentinel_conf.render_sentinel_conf(setup)}"
 
 
-def _derive_sentinel_id(spec: Spec, number: int) -> str:
+def derive_sentinel_id(spec: Spec, number: int) -> str:
     """Return a stable Sentinel ID, so it is not counted twice after losing its volume."""
     text = f"{metadata.master_name(spec)}.{number}"
     return hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()

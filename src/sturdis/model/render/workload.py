@@ -1,5 +1,6 @@
 """Renders the StatefulSet and ConfigMap for the server and its exporter."""
 
+import functools
 import hashlib
 import math
 import posixpath
@@ -105,6 +106,7 @@ COMMENT_PATTERNS = {
 """Regexes that match comments and blank lines, by file extension. Also used by the Helm chart."""
 
 
+@functools.lru_cache(maxsize=32)  # a chart is rendered in hundreds of variants
 def strip_comments(file_name: str, text: str) -> str:
     """Strip comments and blank lines. Files with an unknown extension are left unchanged."""
     pattern = COMMENT_PATTERNS.get(posixpath.splitext(file_name)[1])
@@ -213,13 +215,15 @@ def build_stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
         annotations = {
             STARTUP_BUDGET_ANNOTATION: _describe_startup_timeout(spec)
         } | build_scanner_annotations(iter_skipped_scanner_rules(spec))
+        if not metadata.is_replicated(spec):  # it does not know the label that the Service selects
+            annotations["kube-score/ignore"] += ",statefulset-has-servicename"
         pod_annotations = {CONFIG_DIGEST_ANNOTATION: config_digest(config)} | pod_annotations
     return manifests.STATEFUL_SET.build_manifest(
         metadata=metadata.build_metadata(spec, spec.name, annotations=annotations),
         spec={
             "replicas": len(metadata.pod_numbers(spec)),
             **({"minReadySeconds": MIN_READY_SECONDS} if metadata.is_replicated(spec) else {}),
-            "serviceName": metadata.headless_name(spec),
+            "serviceName": metadata.service_name(spec),
             "selector": {"matchLabels": metadata.selector(spec)},
             # with OrderedReady, a pod that cannot start would block the change that repairs it
             "podManagementPolicy": "Parallel",
@@ -503,6 +507,7 @@ def _describe_startup_timeout(spec: Spec) -> str:
 
 def _build_exporter_container(spec: Spec) -> Manifest:
     port = exporter_port(spec)
+    port_name = spec.monitoring.exporter.port_name
     variables: list[Manifest] = [
         {"name": "REDIS_ADDR", "value": f"redis://localhost:{REDIS_PORT}"},
         {"name": "REDIS_EXPORTER_WEB_LISTEN_ADDRESS", "value": f":{port}"},
@@ -526,7 +531,7 @@ def _build_exporter_container(spec: Spec) -> Manifest:
         "name": "redis-exporter",
         "image": spec.monitoring.exporter.image,
         "env": variables,
-        "ports": [{"name": "metrics", "containerPort": port}],
+        "ports": [{"name": port_name, "containerPort": port}],
         "resources": {
             "requests": {"cpu": EXPORTER_CPU, "memory": EXPORTER_MEMORY},
             "limits": {**cpu_limit(spec, EXPORTER_CPU_LIMIT), "memory": EXPORTER_MEMORY_LIMIT},
@@ -534,9 +539,9 @@ def _build_exporter_container(spec: Spec) -> Manifest:
         "securityContext": restricted_security_context(),
         **({"volumeMounts": [_build_config_mount()]} if has_scripts else {}),
         # Only checks that it listens: an exporter that hangs must not make the pod unready.
-        "readinessProbe": {"tcpSocket": {"port": "metrics"}, "periodSeconds": 2},
+        "readinessProbe": {"tcpSocket": {"port": port_name}, "periodSeconds": 2},
         "livenessProbe": {
-            "httpGet": {"path": "/health", "port": "metrics"},
+            "httpGet": {"path": "/health", "port": port_name},
             "periodSeconds": 10,
             "timeoutSeconds": 5,
             "failureThreshold": 6,

@@ -22,6 +22,7 @@ from sturdis.model.spec.takeover import Takeover
 from sturdis.model.spec.value_types import (
     DNS_LABEL_PATTERN,
     HTTP_URL_PATTERN,
+    PORT_NAME_PATTERN,
     QUEUE_NAME_PATTERN,
     SHORT_NAME_PATTERN,
     ByteQuantity,
@@ -250,6 +251,13 @@ class Exporter(Section, frozen=True):
             "server, 0 picks a free port.",
         ),
     ] = 9121
+    port_name: Annotated[
+        Annotated[str, Meta(pattern=PORT_NAME_PATTERN, max_length=15)],
+        Meta(
+            description="Name of that port in the pod. Default metrics. A takeover sets it if your "
+            "own PodMonitor or Service uses another name (docs/takeover.md)."
+        ),
+    ] = "metrics"
 
 
 class Thresholds(Section, frozen=True):
@@ -333,7 +341,7 @@ class Monitoring(Section, frozen=True):
     runbook_url: Annotated[
         Annotated[str, Meta(pattern=HTTP_URL_PATTERN, max_length=2048)] | None,
         Meta(
-            description="URL of your team's copy of docs/operations.md, used for each alert's "
+            description="URL of the RUNBOOK.md that `render` writes, used for each alert's "
             "runbook_url link. Default none, so alerts show the file's path instead of a "
             "link."
         ),

@@ -61,7 +61,8 @@ class GitOps(Section, frozen=True):
         Meta(
             pattern=VISIBLE_ASCII_PATTERN,
             max_length=256,
-            description="Branch, tag or commit that Argo CD tracks. Default main.",
+            description="Branch, tag or commit that Argo CD tracks. Default main, or HEAD if the "
+            " repository has no such branch.",
         ),
     ] = "main"
     project: Annotated[

@@ -6,6 +6,7 @@ import msgspec
 from msgspec import Meta
 
 from sturdis.model.spec.value_types import (
+    DNS_LABEL_PATTERN,
     LABEL_VALUE_PATTERN,
     CpuQuantity,
     LabelKey,
@@ -114,5 +115,12 @@ class Pod(Section, frozen=True):
         Meta(
             description="Name of the ConfigMap that Sturdis creates for the server's settings and "
             "scripts. Default: NAME-config. Set it if another ConfigMap already has that name."
+        ),
+    ] = None
+    service_name: Annotated[
+        Annotated[str, Meta(pattern=DNS_LABEL_PATTERN)] | None,
+        Meta(
+            description="Name of the Service that gives the pod its DNS name, NAME-0.SERVICE. "
+            "Default: NAME-headless. A takeover sets it to keep the old name (docs/takeover.md)."
         ),
     ] = None

@@ -5,6 +5,7 @@ every environment, and adds line numbers.
 """
 
 from collections.abc import Collection, Iterator
+from operator import attrgetter
 
 from msgspec import Struct
 
@@ -48,6 +49,7 @@ MAX_MAXMEMORY_PERCENT = 90
 Leaves headroom for server overhead and copy-on-write during rewrites. See
 docs/decisions/persistence.md#memory-limit."""
 
+MAX_NAME_LENGTH = 52
 MAX_NAME_LENGTH_WITH_BACKUP = 46
 """Maximum deployment name length when backups are enabled. The CronJob name appends `-proof` and is
 limited to 52 characters."""
@@ -251,12 +253,24 @@ def _check_images(spec: Spec) -> Iterator[RuleViolation]:
 
 
 def _check_access(spec: Spec) -> Iterator[RuleViolation]:
+    has_one_address = spec.topology == "single" and not spec.proxy.every_node
+    if spec.pod.service_name == spec.name and not has_one_address:
+        what = "cannot be the deployment's name, because that Service no longer selects the server"
+        yield RuleViolation(("pod", "serviceName"), what, (("topology",), ("proxy", "everyNode")))
+    if spec.monitoring.exporter.port_name in ("redis", "redis-tls", "sentinel", "restore"):
+        what = "another port of the pod has that name"
+        yield RuleViolation(("monitoring", "exporter", "portName"), what)
     if spec.access.open and spec.access.password_secret:
         what = "cannot be true if access.passwordSecret is set"
         yield RuleViolation(("access", "open"), what, (("access", "passwordSecret"),))
     if spec.access.client_namespaces and spec.access.network_policy is not True:
         what = "has no effect without networkPolicy: true"
         yield RuleViolation(("access", "clientNamespaces"), what)
+
+
+def get_max_name_length(spec: Spec) -> int:
+    """Return the length of the longest name that leaves room for Kubernetes' suffixes."""
+    return MAX_NAME_LENGTH_WITH_BACKUP if spec.archive.store else MAX_NAME_LENGTH
 
 
 def _check_archive(spec: Spec) -> Iterator[RuleViolation]:
@@ -397,18 +411,22 @@ RESERVED_POD_LABELS = (
 
 RESERVED_PREFIXES = ("sturdis/", "pod-security.kubernetes.io/")
 
+RESERVED_KEYS = {
+    "labels": RESERVED_LABELS,
+    "monitoring.labels": RESERVED_LABELS,
+    "annotations": RESERVED_LABELS,
+    "pod.labels": RESERVED_POD_LABELS,
+    "pod.annotations": (),
+}
+"""The keys that each mapping must not have, in addition to `RESERVED_PREFIXES`."""
+
 
 def _check_metadata(spec: Spec) -> Iterator[RuleViolation]:
-    for path, entries, reserved in (
-        (("labels",), spec.labels, RESERVED_LABELS),
-        (("monitoring", "labels"), spec.monitoring.labels, RESERVED_LABELS),
-        (("annotations",), spec.annotations, RESERVED_LABELS),
-        (("pod", "labels"), spec.pod.labels, RESERVED_POD_LABELS),
-        (("pod", "annotations"), spec.pod.annotations, ()),
-    ):
-        for key in entries:
+    for setting, reserved in RESERVED_KEYS.items():
+        for key in attrgetter(setting)(spec):
             if key in reserved or key.startswith(RESERVED_PREFIXES):
-                yield RuleViolation((*path, key), "this key is set by Sturdis; use another one")
+                path = (*setting.split("."), key)
+                yield RuleViolation(path, "this key is set by Sturdis; use another one")
     for name in ("labels", "annotations"):
         for key in sorted(getattr(spec.pod, name).keys() & getattr(spec, name).keys()):
             what = f"this key is also in {name}, which applies to the server pods too"

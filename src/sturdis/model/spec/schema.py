@@ -58,6 +58,7 @@ PATTERN_DESCRIPTIONS: Mapping[str, str] = {
     value_types.VISIBLE_ASCII_PATTERN: "printable ASCII characters without spaces",
     value_types.SETTING_NAME_PATTERN: "a redis.conf setting in lowercase, such as maxclients",
     value_types.SETTING_VALUE_PATTERN: "letters, digits, spaces and - _ . , : / * + ! @ $ %",
+    value_types.PORT_NAME_PATTERN: "a port name such as metrics or http-metrics",
     value_types.CPU_PATTERN: "a CPU amount such as 250m, 0.5 or 2",
     value_types.QUALIFIED_NAME_PATTERN: "a label key such as team or example.com/team",
     value_types.LABEL_VALUE_PATTERN: "up to 63 letters, digits, hyphens, dots and underscores",

@@ -58,6 +58,8 @@ DURATION_PATTERN = "^[+]?[.0-9P][ ,.:0-9A-Za-z]{0,62}$"
 QUEUE_NAME_PATTERN = "^[^:]+$"
 """Valid queue names. BullMQ uses colons as key separators and does not allow them in names."""
 
+PORT_NAME_PATTERN = "^[a-z](-?[a-z0-9])*$"
+
 SETTING_NAME_PATTERN = "^[a-z][-_a-z0-9]{0,63}$"
 
 SETTING_VALUE_PATTERN = "^[-A-Za-z0-9 _.,:/*+!@$%]{0,512}$"

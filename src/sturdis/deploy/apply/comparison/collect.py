@@ -109,15 +109,12 @@ def read_inventory(
     listed, unlisted = _list_namespace(cluster, spec.namespace)
     all_applications = _try_read(lambda: _list_applications(cluster))
     tracked, unreadable = _read_tracked(cluster, spec, facts, all_applications)
-    live = facts.stateful_set(spec)
-    loses_dns_name = live and takeover.find_obsolete_dns_service(spec, facts, live)
     inventory = Inventory(
         applications=all_applications,
         tracked=tracked,
         unreadable=unreadable,
         prometheuses=_try_read(lambda: cluster.list_installed(PROMETHEUS_KINDS)),
         outside_objects=_try_read(lambda: _list_outside(cluster, spec.namespace)),
-        config_maps=_try_read(lambda: cluster.list(manifests.CONFIG_MAP)) if loses_dns_name else (),
         rendered_pod=pod,
         objects=listed,
         unlisted=unlisted,

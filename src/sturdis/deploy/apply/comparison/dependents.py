@@ -1,7 +1,5 @@
 """Check the objects and clients that find the old pod by its labels, ports or DNS name."""
 
-import json
-import re
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_address
 from typing import Any
@@ -20,9 +18,6 @@ from sturdis.model.spec import Spec
 from sturdis.model.spec.inline_yaml import format_value
 from sturdis.model.spec.rules import RESERVED_POD_LABELS
 from sturdis.text.units import format_list
-
-MONITORING_KINDS = ("PodMonitor",)
-"""Kinds whose selector affects neither clients nor data."""
 
 
 def compare_dependents(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Iterator[Outcome]:
@@ -120,7 +115,6 @@ def _compare_selection(
     yield Difference(
         format_name(manifest),
         text,
-        is_blocking=manifest["kind"] not in MONITORING_KINDS,
         config={"pod.labels": kept} if can_keep else {},
         advice="" if can_keep else advice,
     )
@@ -141,10 +135,14 @@ def is_metrics_port(pod: Manifest, target: str | int) -> bool:
 
 
 def _iter_target_ports(manifest: Manifest, pod: Manifest) -> Iterator[str | int]:
-    """Yield the pod's ports that a Service routes to, or that a NetworkPolicy allows by name."""
+    """Yield the pod's ports that a Service, a PodMonitor or, by name, a NetworkPolicy uses."""
     spec = manifest.get("spec") or {}
     if manifest["kind"] == "Service" and selects_pod(manifest, pod):
         yield from (port.get("targetPort", port["port"]) for port in spec.get("ports") or ())
+    elif manifest["kind"] == "PodMonitor":
+        if matches_selector(spec.get("selector") or {}, get_labels(pod)):
+            ports = (endpoint.get("port") for endpoint in spec.get("podMetricsEndpoints") or ())
+            yield from filter(None, ports)
     elif manifest["kind"] == "NetworkPolicy" and "podSelector" in spec:
         rules = list(spec.get("egress") or ())
         if matches_selector(spec["podSelector"], get_labels(pod)):
@@ -158,18 +156,19 @@ def _compare_ports(manifest: Manifest, old: Manifest, new: Manifest) -> Iterator
         declared = find_port(old, target)
         if find_port(new, target) or (declared is None and isinstance(target, str)):
             continue
+        name = f"{format_name(manifest)}/{target}"
+        text = f"refers to the pod's port {target}, which the new pod does not have"
+        if is_metrics_port(old, target):
+            key = "portName" if isinstance(target, str) else "port"
+            yield Difference(name, text, config={f"monitoring.exporter.{key}": target})
+            continue
         advice = (
             "if that is the port of Redis, change it to 6379 in that object as soon as the pod "
             "is replaced. Its clients cannot connect until then"
         )
         if declared and find_port(new, declared[1]):
             advice = f"replace the port name {target} with the number {declared[1]} in that object"
-        yield Difference(
-            f"{format_name(manifest)}/{target}",
-            f"refers to the pod's port {target}, which the new pod does not have",
-            is_blocking=not is_metrics_port(old, target),
-            advice=advice,
-        )
+        yield Difference(name, text, advice=advice)
 
 
 def _check_other_endpoints(spec: Spec, service: Manifest) -> Iterator[Difference]:
@@ -188,30 +187,18 @@ def _check_other_endpoints(spec: Spec, service: Manifest) -> Iterator[Difference
 
 
 def check_dns_name(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Iterator[Outcome]:
-    """Yield a difference if a pod's spec or a ConfigMap contains the old pod's DNS name."""
+    """Yield a difference if the pod's DNS name would change. Any Secret or code can contain it."""
     live = facts.stateful_set(spec)
-    service = takeover.find_obsolete_dns_service(spec, facts, live) if live else ""
-    if not service:
-        return
-    host = f"{metadata.pod_name(spec)}.{service}"
-    clients = []
-    config_maps = inventory.config_maps
-    if isinstance(config_maps, Unavailable):
-        yield Unchecked(f"whether a ConfigMap contains {host}", config_maps.reason)
-        config_maps = ()
-    for item in (*inventory.visible_pods, *config_maps):
-        namespace = item["metadata"]["namespace"]
-        name = host if namespace == spec.namespace else f"{host}.{spec.namespace}"
-        pattern = rf"(?<![\w-]){re.escape(name)}(?![\w-])"
-        content = json.dumps(item.get("spec") or item.get("data"))
-        if not takeover.is_server_pod(spec, item) and re.search(pattern, content):
-            kind = "ConfigMap " if item["kind"] == "ConfigMap" else ""
-            clients.append(f"{kind}{namespace}/{item['metadata']['name']}")
-    if clients:
+    name = live["spec"].get("serviceName") if live else None
+    is_headless = any(
+        service["metadata"]["name"] == name and service["spec"].get("clusterIP") == "None"
+        for service in inventory.get_objects("Service")
+    )
+    if is_headless and name != metadata.service_name(spec):
         yield Difference(
             "pod/dnsName",
-            f"{host} would stop resolving, but is used by {format_list(clients, 3)}",
-            advice=f"switch those clients to {objects.client_host(spec)} first",
+            f"{metadata.pod_name(spec)}.{name} would stop resolving",
+            config={"pod.serviceName": name},
         )
 
 

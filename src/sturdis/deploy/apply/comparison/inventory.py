@@ -51,8 +51,6 @@ class Inventory:
     prometheuses: Listing = ()
     outside_objects: Listing = field(default=(), repr=False)
     """The monitors and network policies outside the namespace."""
-    config_maps: Listing = field(default=(), repr=False)
-    """The ConfigMaps of all namespaces. Only read if the pod's DNS name changes."""
 
     @property
     def new_pod(self) -> Manifest:

@@ -81,12 +81,14 @@ class SyncPrediction:
         return manager in self._list_affected_managers()[:1]
 
     def _list_attached(self) -> Iterator[Manifest]:
-        """Yield the Services, NetworkPolicies and disruption budgets that select the old pod."""
+        """Yield the Services, policies, disruption budgets and monitors that select the old pod."""
         pod = self.facts.pod or takeover.get_old_template(self.spec, self.facts)
         for service in self.inventory.get_objects("Service") if pod else ():
             if selects_pod(service, pod):
                 yield service
-        for item in self.inventory.get_objects("NetworkPolicy", "PodDisruptionBudget"):
+        for item in self.inventory.get_objects(
+            "NetworkPolicy", "PodDisruptionBudget", "PodMonitor"
+        ):
             selector = item["spec"].get("podSelector", item["spec"].get("selector"))
             if isinstance(selector, dict) and matches_selector(selector, get_labels(pod)):
                 yield item
@@ -127,6 +129,8 @@ class SyncPrediction:
             item
             for item in (*self.inventory.tracked, *self.inventory.objects)
             if _get_key(item) not in rendered and not item["metadata"].get("ownerReferences")
+            # An orphaned revision has the StatefulSet's labels, but was never in Git.
+            if item["kind"] != "ControllerRevision"
             if _get_key(item) != (self.spec.namespace, f"pod/{metadata.pod_name(self.spec)}")
         ]
 

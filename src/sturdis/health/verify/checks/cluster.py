@@ -198,6 +198,11 @@ def _check_drift(_spec: Spec, facts: ServerFacts) -> CheckResult:
     unreadable = []
     not_compared = []
     fixes = [suggest_redeploy(cluster)]
+    is_chart = any(
+        ref.kind == manifests.STATEFUL_SET and objects.is_labeled_for_helm(live)
+        for ref, live in cluster.live.items()
+        if isinstance(live, dict)
+    )
     for manifest in cluster.wanted:
         ref = get_ref(manifest)
         live = cluster.live.get(ref)
@@ -210,9 +215,7 @@ def _check_drift(_spec: Spec, facts: ServerFacts) -> CheckResult:
         elif ref.kind == NAMESPACE and not _is_managed_namespace(live):
             not_compared.append(f"{ref}: not created by Sturdis")
         else:
-            desired = (
-                objects.relabel_for_helm(manifest) if owners.get_helm_release(live) else manifest
-            )
+            desired = objects.relabel_for_helm(manifest) if is_chart else manifest
             differences = list(manifests.find_drift(desired, live))
             drifted += [f"{ref}: {difference}" for difference in differences]
             if any(difference.wanted == manifests.ABSENT.value for difference in differences):

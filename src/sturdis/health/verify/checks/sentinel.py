@@ -39,9 +39,9 @@ def _require_sentinels(facts: ServerFacts) -> SentinelFacts:
 
 
 def _build_sentinel_command(facts: ServerFacts, subcommand: str, *args: str) -> str:
-    """Return the shell command that sends a SENTINEL subcommand to the first sentinel."""
+    """Return the shell command that sends a SENTINEL subcommand to a reachable sentinel."""
     group = _require_sentinels(facts)
-    address = group.sentinels[0].address
+    address = min(group.sentinels, key=lambda sentinel: bool(sentinel.trouble)).address
     sentinel_args = ("sentinel", subcommand, group.master_name, *args)
     if facts.cluster is not None:
         arguments = ("redis-cli", "-p", str(SENTINEL_PORT), *sentinel_args)
