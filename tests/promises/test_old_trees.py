@@ -95,8 +95,9 @@ def test_newer_tree_is_rejected_and_left_alone(build, options):
         / ("charts/jobs" if "--helm" in options else ROOT)
         / tree.CHECKSUM_FILENAME
     )
-    assert sums.read_text().startswith("# format: 1\n")
-    sums.write_text(sums.read_text().replace("format: 1", "format: 2"))
+    version = 2 if "--helm" in options else 1
+    assert sums.read_text().startswith(f"# format: {version}\n")
+    sums.write_text(sums.read_text().replace(f"format: {version}", f"format: {version + 1}"))
     append(build.folder / "spec.yaml", "labels: {team: mail}\n")
 
     def contents():
@@ -115,8 +116,8 @@ def test_newer_tree_is_rejected_and_left_alone(build, options):
 def test_unversioned_tree_is_current_and_gets_a_version_on_change(build):
     build.run(*RENDER)
     sums = build.folder / "tree" / ROOT / tree.CHECKSUM_FILENAME
-    sums.write_text(sums.read_text().removeprefix(tree.FORMAT_LINE))
+    sums.write_text(sums.read_text().removeprefix("# format: 1\n"))
     assert build.json(*RENDER, "--check")["changes"] == []
     append(build.folder / "spec.yaml", "labels: {team: mail}\n")
     build.run(*RENDER)
-    assert sums.read_text().startswith(tree.FORMAT_LINE)
+    assert sums.read_text().startswith("# format: 1\n")

@@ -11,7 +11,7 @@ from urllib.parse import parse_qs, urlsplit
 from sturdis.model.manifests import Manifest
 
 GROUPS = {
-    "/api/v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Service"),
+    "/api/v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service"),
     "/apis/apps/v1": ("DaemonSet", "Deployment", "StatefulSet"),
     "/apis/monitoring.coreos.com/v1": ("PrometheusRule", "ServiceMonitor"),
     "/apis/networking.k8s.io/v1": ("NetworkPolicy",),
@@ -24,7 +24,7 @@ def _plural(kind: str) -> str:
     return f"{kind.lower()}s"
 
 
-def _build_response(url: str, held: Sequence[Manifest]) -> Manifest:
+def _build_response(url: str, held: Sequence[Manifest], *, by_namespace: bool) -> Manifest:
     path = urlsplit(url).path
     query = parse_qs(urlsplit(url).query)
     if path == "/version":
@@ -41,6 +41,8 @@ def _build_response(url: str, held: Sequence[Manifest]) -> Manifest:
     below = path.partition("/v1/")[2].split("/")
     plural, *name = below[2:] if below[0] == "namespaces" and below[2:] else below
     matches = [manifest for manifest in held if _plural(manifest["kind"]) == plural]
+    if by_namespace and below[0] == "namespaces":
+        matches = [item for item in matches if item["metadata"]["namespace"] == below[1]]
     if name:
         return next(
             (manifest for manifest in matches if [manifest["metadata"]["name"]] == name), NOT_FOUND
@@ -54,12 +56,14 @@ def _build_response(url: str, held: Sequence[Manifest]) -> Manifest:
 
 
 @contextlib.contextmanager
-def serve_objects(held: Sequence[Manifest], folder: Path) -> Iterator[Path]:
-    """Serve these objects in every namespace; give a kubeconfig with the context `there`."""
+def serve_objects(
+    held: Sequence[Manifest], folder: Path, *, by_namespace: bool = False
+) -> Iterator[Path]:
+    """Serve objects, by default in every namespace; give a kubeconfig with the context `there`."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            response = _build_response(self.path, held)
+            response = _build_response(self.path, held, by_namespace=by_namespace)
             body = json.dumps(response).encode()
             if "watch=" in self.path:  # nothing ever changes
                 body = b""

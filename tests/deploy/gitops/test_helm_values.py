@@ -4,19 +4,19 @@ import base64
 import gzip
 import json
 import random
+from functools import cache
 from pathlib import Path
 
 import pytest
 import yaml
 
 from sturdis.access.kubernetes.helm import apply_release_overrides
-from sturdis.deploy.gitops import chart, tree
 from sturdis.deploy.gitops.helm import values
 from sturdis.errors import SpecError
-from sturdis.model.render import objects
+from sturdis.model.render import objects, passwords
 from sturdis.model.spec import file as specfile
 from sturdis.model.spec import overrides
-from tests.support.gitops_tools import helm, index_by_name, write
+from tests.support.gitops_tools import helm, index_by_name, parse_release, render_chart
 
 pytestmark = pytest.mark.tier("helm")
 
@@ -69,6 +69,11 @@ CHOICES = {
     "storage.class": [None, "standard", "123"],
     "storage.size": ["0.1Pi", "100T", "102400Gi"],
     "access.passwordSecret": ["auth", "true", "1e3"],
+    "access.networkPolicy": [False, True, True, "namespaces"],
+    "access.clientNamespaces": [[], ["shop", "123"]],
+    "pod.labels": [{"server": "no", "sidecar.test/inject": "false"}],
+    "pod.annotations": [{"mesh": "{{ off }}", "scrape": "true"}],
+    "monitoring.labels": [{"release": "kps"}, {"team": "sre"}],
     "pod.cpu": ["250m", 0.5, 1, "1000m", "0.007", 0.0015],
     "pod.cpuLimit": [None, 2, "1500m"],
     "pod.nodeSelector": [{}, {"pool": "b", "ssd": "true"}],
@@ -98,12 +103,19 @@ CHOICES = {
 ROOMY = {"storage": {"size": "90Ti"}}
 
 
-def read(base, given=None):
-    """Read a spec into which the values are written; labels and the like are merged."""
+PLACES = [("redis", "redis"), ("queue-redis", "shop"), ("true", "123"), ("a" * 46, "b" * 63)]
+
+
+def format_config(base, given=None):
+    """Return a config into which the values are written; labels and the like are merged."""
     content = ROOMY | {"environments": {}}
     for part in (base, overrides.unflatten_settings(given or {})):
         content = deep_merge(content, part)
-    return specfile.read(json.dumps(content, ensure_ascii=False), source="sturdis.yaml")
+    return json.dumps(content, ensure_ascii=False)
+
+
+def read(base, given=None):
+    return specfile.read(format_config(base, given), source="sturdis.yaml")
 
 
 def deep_merge(old, new):
@@ -114,27 +126,19 @@ def deep_merge(old, new):
 
 @pytest.fixture(scope="module")
 def charts(tmp_path_factory):
-    folders = {}
-    for name, base in SPECS.items():
-        folder = tmp_path_factory.mktemp(name)
-        write(chart.render_chart(read(base)), folder)
-        (folders[name],) = (folder / "charts").iterdir()
-    return folders
+    return cache(
+        lambda name: render_chart(format_config(SPECS[name]), tmp_path_factory.mktemp(name))
+    )
 
 
 def template(folder: Path, given, *args: str):
     file = folder.parent / "given.yaml"
     file.write_text(json.dumps(overrides.unflatten_settings(given), ensure_ascii=False))
-    return helm("template", "any", folder, "-f", file, *args)
-
-
-def parse_manifests(done):
-    assert done.returncode == 0, done.stderr
-    return index_by_name(filter(None, yaml.load_all(done.stdout, Loader=tree.YAML_LOADER)))
+    return helm("template", folder.name, folder, "-n", "redis", "-f", file, *args)
 
 
 def render_manifests(base, given):
-    manifests = objects.deployment(read(base, given).base.spec).values()
+    manifests = passwords.build_manifests(read(base, given).base.spec).values()
     return index_by_name(
         objects.relabel_for_helm(manifest)
         for manifest in manifests
@@ -150,16 +154,35 @@ def test_every_chart_value_has_a_test_case():
 @pytest.mark.parametrize("name", SPECS)
 @pytest.mark.every_other
 def test_helm_matches_render(name, charts):
-    data = yaml.safe_load((charts[name] / "deployments.yaml").read_text())
+    data = yaml.safe_load((charts(name) / "deployments.yaml").read_text())
     keys = [key for key in CHOICES if key not in data["environments"]["base"]["unused"]]
     rng = random.Random(name)  # noqa: S311
     for turn in range(16):
         given = {key: rng.choice(CHOICES[key]) for key in keys if rng.random() < 0.6}
         if turn < len(CHOICES["memory.limit"]):
             given |= {"memory.limit": CHOICES["memory.limit"][turn], "memory.maxmemory": None}
-        assert parse_manifests(template(charts[name], given)) == render_manifests(
-            SPECS[name], given
-        ), given
+        if given.get("access.networkPolicy") is not True:
+            given.pop("access.clientNamespaces", None)
+        name_in_release, namespace = rng.choice(PLACES)
+        place = {"fullnameOverride": name_in_release, "namespaceOverride": namespace}
+        expected = render_manifests(
+            SPECS[name], given | {"name": name_in_release, "namespace": namespace}
+        )
+        assert parse_release(template(charts(name), given | place)) == expected, given
+
+
+@pytest.mark.slow
+def test_environments_of_any_shape_share_the_templates(tmp_path):
+    names = ("single", "plain", "every-node")
+    environments = {name: SPECS[name] for name in names}
+    config = {"environments": environments, "gitops": {"environment": "single"}}
+    folder = render_chart(format_config(config), tmp_path)
+    text = "".join(path.read_text() for path in folder.rglob("*") if path.is_file())
+    assert text.count("kind: StatefulSet") == 1
+    for name in names:
+        given = {"access.networkPolicy": True, "pod.cpuLimit": 2}
+        result = template(folder, given | {"environment": name})
+        assert parse_release(result) == render_manifests(SPECS[name], given), name
 
 
 @pytest.mark.slow
@@ -172,8 +195,8 @@ def test_values_on_the_command_line_take_effect(charts):
         "storage.class": None,
         "pod.cpu": 2,
     }
-    result = template(charts["single"], {}, "--set", f"{typed},enabled=true,global.any=1")
-    assert parse_manifests(result) == render_manifests({}, meant)
+    result = template(charts("single"), {}, "--set", f"{typed},enabled=true,global.any=1")
+    assert parse_release(result) == render_manifests({}, meant)
     assert "maxmemory 2576980377" in result.stdout
 
 
@@ -199,13 +222,16 @@ def test_values_on_the_command_line_take_effect(charts):
         ("single", {"pod.tolerations": [{"operator": "Exists", "value": "a"}]}),
         ("single", {"pod.tolerations": [{"key": "a", "tolerationSeconds": 0}]}),
         ("single", {"labels": {"app.kubernetes.io/name": "other"}}),
+        ("single", {"pod.labels": {"controller-revision-hash": "0"}}),
+        ("single", {"monitoring.labels": {"app.kubernetes.io/component": "other"}}),
+        ("single", {"access.clientNamespaces": ["shop"]}),
         ("single", {"annotations": {"sturdis/config-digest": "0"}}),
     ],
 )
 def test_chart_refuses_what_the_config_refuses(name, given, charts):
     with pytest.raises(SpecError):
         read(SPECS[name], given)
-    result = template(charts[name], given)
+    result = template(charts(name), given)
     assert result.returncode == 1
     assert next(iter(given)).rpartition(".")[2] in result.stderr
 
@@ -224,7 +250,7 @@ def test_chart_refuses_what_the_config_refuses(name, given, charts):
     ],
 )
 def test_every_accepted_chart_value_has_an_effect(given, charts):
-    result = template(charts["single"], given)
+    result = template(charts("single"), given)
     assert result.returncode == 1
     assert next(iter(given)).rpartition(".")[2] in result.stderr
 
@@ -233,21 +259,24 @@ def test_every_accepted_chart_value_has_an_effect(given, charts):
 def test_charts_of_two_config_files_are_dependencies_of_one_parent(tmp_path):
     parent = tmp_path / "shop"
     for name in ("sentinel", "everything"):
-        write(chart.render_chart(read(SPECS[name])), parent)
+        render_chart(format_config(SPECS[name]), parent)
     (parent / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
-    result = template(parent, {"redis.memory.limit": "2Gi", "jobs.memory.limit": "3Gi"})
+    given = {"redis.memory.limit": "2Gi", "jobs.memory.limit": "3Gi"}
+    result = template(
+        parent, given | {f"{name}.fullnameOverride": name for name in ("redis", "jobs")}
+    )
     first = render_manifests(SPECS["sentinel"], {"memory.limit": "2Gi"})
-    assert parse_manifests(result) == first | render_manifests(
+    assert parse_release(result) == first | render_manifests(
         SPECS["everything"], {"memory.limit": "3Gi"}
     )
 
 
 @pytest.mark.slow
 def test_reads_config_back_from_an_installed_release(tmp_path):
-    file = specfile.read("environments: {prod: {persistence: {fsync: always}}}", source="spec")
-    write(chart.render_chart(file), tmp_path)
+    config = "access: {open: true}\nenvironments: {prod: {persistence: {fsync: always}}}"
+    file = specfile.read(config, source="spec")
     given = {"memory.limit": 4 << 30, "storage.class": "", "labels": {"team": "mail"}}
-    result = template(tmp_path / "charts/redis", given)
+    result = template(render_chart(config, tmp_path), given)
     # as in pkg/storage/driver of Helm; tests/cluster/test_helm.py reads a real one
     release = base64.b64encode(gzip.compress(json.dumps({"manifest": result.stdout}).encode()))
     secret = {"metadata": {"name": "any"}, "data": {"release": base64.b64encode(release)}}
@@ -258,7 +287,7 @@ def test_reads_config_back_from_an_installed_release(tmp_path):
         for manifest in objects.deployment(installed_spec).values()
         if manifest["kind"] != "Namespace"
     )
-    assert parse_manifests(result) == index_by_name(map(objects.relabel_for_helm, expected))
+    assert parse_release(result) == index_by_name(map(objects.relabel_for_helm, expected))
     chosen = apply_release_overrides(base, secret, keep_environment=True)
     assert chosen.persistence.fsync == "everysec"
     assert chosen.memory.limit == 4 << 30
@@ -267,4 +296,18 @@ def test_reads_config_back_from_an_installed_release(tmp_path):
             base, secret | {"data": {"release": "e30="}}, keep_environment=False
         )
         == base
+    )
+
+
+@pytest.mark.slow
+def test_values_file_documents_every_value_and_works_uncommented(charts):
+    text = (charts("sentinel") / "values.yaml").read_text()
+    lines = text.rpartition("\n\n")[2].splitlines()
+    settings = "\n".join(line.removeprefix("# ") for line in lines)
+    shown = yaml.safe_load(settings)
+    assert shown["pod"].keys() >= {"labels", "annotations"}
+    assert "# Memory limit for the container" in settings
+    del shown["access"]["passwordSecret"]
+    assert parse_release(template(charts("sentinel"), shown)) == render_manifests(
+        SPECS["sentinel"], {}
     )

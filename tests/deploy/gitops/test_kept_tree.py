@@ -37,12 +37,12 @@ def test_committed_manifests_match_rendered_output():
 
 
 def test_manifests_cite_only_the_runbooks_of_their_alerts():
-    text = "".join(rendered_files(ROOT).values())
+    text = "".join(text for path, text in rendered_files(ROOT).items() if path.endswith(".yaml"))
     alerts = re.findall(r"- alert: (\w+)", text)
     cited = re.findall(r'[^\s"]+\.md\b[^\s"]*', text)
-    assert cited == [f"docs/operations.md#{alert.lower()}" for alert in alerts]
+    assert cited == [f"apps/infrastructure/redis/RUNBOOK.md#{alert.lower()}" for alert in alerts]
     for alert in alerts:
-        assert f"\n### {alert}\n" in (ROOT / "docs/operations.md").read_text()
+        assert f"\n### {alert}\n" in (ROOT / "apps/infrastructure/redis/RUNBOOK.md").read_text()
         assert f"[{alert}]" in DEPLOYMENT_README.read_text()
 
 

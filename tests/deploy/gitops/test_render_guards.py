@@ -8,6 +8,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from sturdis import api
+from sturdis.model.spec import Spec
+from tests.promises import releases
 from tests.support.running import sturdis
 
 GIT = {"gitops": {"repoURL": "ssh://git.local/app.git"}}
@@ -30,6 +33,11 @@ def read_output_files():
 @pytest.mark.slow
 def test_orphaning_a_volume_requires_confirmation(render):
     assert render({}).returncode == 0
+    for values in Path("out").glob("charts/*/values.yaml"):
+        # A release has its own namespace, unless the chart replaces one of format 1.
+        assert "migrate" not in render({"namespace": "other"}, "--check").stderr
+        values.write_text("fullnameOverride: redis")
+        assert render({}, "--yes").returncode == 0
     before = read_output_files()
     for change, expected in [
         ({"namespace": "other"}, "sturdis migrate"),
@@ -99,11 +107,12 @@ def test_warns_of_dropped_backup_process_other_environment_and_old_server(render
 
 @pytest.mark.slow
 def test_chart_warns_of_a_narrower_network_policy(home):
-    (home / "sturdis.yaml").write_text("access: {networkPolicy: true}")
-    sturdis("render", "--helm", "-o", "out")
-    path = home / "out/charts/redis/environments/prod.yaml"
+    samples = releases.FOLDER / "0.7.0/samples"
+    shutil.copytree(samples / "chart", home / "out")
+    shutil.copy(samples / "spec.yaml", home / "sturdis.yaml")
+    path = home / "out/charts/jobs/environments/prod.yaml"
     objects = list(yaml.safe_load_all(path.read_text()))
-    (policy,) = (manifest for manifest in objects if manifest["kind"] == "NetworkPolicy")
+    policy = next(manifest for manifest in objects if manifest["kind"] == "NetworkPolicy")
     policy["spec"]["ingress"].append({"ports": [{"port": "metrics"}]})  # as early releases had it
     path.write_text(yaml.safe_dump_all(objects))
     assert "becomes stricter" in sturdis("render", "--helm", "-o", "out", "--check").stderr
@@ -118,7 +127,7 @@ def test_profile_change_needs_confirmation_and_excludes_topology_change(render):
     assert "first deploy profile: full" in result.stderr
     assert render({}).returncode == 0
     assert "removes the startup check for damaged files" in render(plain).stderr
-    assert render(plain | {"namespace": "other"}).returncode == 2
+    assert render(plain | {"engine": {"image": "redis:7.0.15"}}).returncode == 2
     assert "--prepare" not in render({}).stderr
 
 
@@ -126,6 +135,11 @@ def test_profile_change_needs_confirmation_and_excludes_topology_change(render):
 def test_old_plain_server_needs_prepare_before_restart(render):
     plain = {"profile": "plain"}
     render(plain)
+    for sums in Path("out").glob("charts/*/rendered.sha256"):  # format 1 has the objects
+        path = sums.with_name("environments") / "prod.yaml"
+        path.parent.mkdir()
+        path.write_text(yaml.safe_dump_all(api.deployment(Spec(profile="plain")).values()))
+        sums.write_text(f"{sums.read_text()}0  {path.relative_to('out')}\n")
     for path, text in read_output_files().items():
         path.write_bytes(text.replace(b"first-load.sock", b""))
     assert "apply --spec sturdis.yaml --prepare --env prod" in render(plain, "--yes").stderr
@@ -152,7 +166,8 @@ def test_no_environment_is_removed_without_confirmation(render, listed):
 def test_environment_without_a_secret_gets_the_default_one(render):
     environments = {"stage": {}, "prod": {"access": {"passwordSecret": None}}}
     result = render({"access": {"passwordSecret": "auth"}, "environments": environments})
-    assert re.findall(r"without the Secret (.*)", result.stderr) == ["redis-passwords"]
+    assert result.stderr.count("warning: ") == 1
+    assert "redis-passwords" in "".join(map(bytes.decode, read_output_files().values()))
 
 
 @pytest.mark.slow

@@ -7,9 +7,10 @@ import shutil
 import pytest
 
 from sturdis import api
-from sturdis.deploy.gitops import run
+from sturdis.deploy.gitops import previous_render, run
 from sturdis.errors import SpecError
 from sturdis.model.render import hand_over
+from sturdis.model.render.passwords import Destination
 from sturdis.model.spec import Access, Spec
 from tests.support.running import sturdis
 
@@ -30,16 +31,22 @@ def read_files(folder):
     return {path: path.read_text() for path in folder.rglob("*") if path.is_file()}
 
 
-def find_secrets(folder, pattern="**/*.yaml"):
-    text = "".join(path.read_text() for path in (folder / "out").glob(pattern))
+def find_secrets(folder, *, helm):
+    if helm:
+        files = read_files(folder / "out/charts")
+        files = {path.relative_to(folder / "out").as_posix(): text for path, text in files.items()}
+        names = previous_render.list_environments("redis", files)
+        secrets = {previous_render.find_secret("redis", name, files) for name in names}
+        return secrets - {Destination.OPEN}
+    text = "".join(path.read_text() for path in (folder / "out/apps").rglob("*.yaml"))
     return set(re.findall(r"secretKeyRef:\s+\{?name: ([\w-]+)", text))
 
 
 @both_forms
 def test_new_output_uses_the_default_secret_and_prints_its_command_once(tmp_path, helm):
     (warning,) = render(tmp_path, {}, helm=helm).warnings
-    assert "create secret generic redis-passwords" in warning
-    assert find_secrets(tmp_path) == {"redis-passwords"}
+    assert ("Argo CD" if helm else "create secret generic redis-passwords") in warning
+    assert find_secrets(tmp_path, helm=helm) == {"redis-passwords"}
     again = render(tmp_path, {}, helm=helm)
     assert (again.changes, again.warnings) == ((), ())
 
@@ -47,7 +54,7 @@ def test_new_output_uses_the_default_secret_and_prints_its_command_once(tmp_path
 @both_forms
 def test_open_output_has_no_secret_and_no_warning(tmp_path, helm):
     assert render(tmp_path, OPEN, helm=helm).warnings == ()
-    assert find_secrets(tmp_path) == set()
+    assert find_secrets(tmp_path, helm=helm) == set()
 
 
 @both_forms
@@ -56,7 +63,7 @@ def test_keeps_the_previous_secret_also_in_a_new_environment(tmp_path, was_helm,
     render(tmp_path, CLOSED, helm=was_helm)
     plan = render(tmp_path, {"environments": {"prod": {}, "test": {}}}, helm=helm)
     assert plan.warnings == ()
-    assert find_secrets(tmp_path, "charts/**/*.yaml" if helm else "apps/**/*.yaml") == {"auth"}
+    assert find_secrets(tmp_path, helm=helm) == {"auth"}
 
 
 @both_forms

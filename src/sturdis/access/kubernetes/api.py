@@ -24,7 +24,15 @@ from sturdis.access.kubernetes.session import (
 from sturdis.errors import ClusterError, UsageError, suppress_codes
 from sturdis.model import running_command
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
-from sturdis.model.manifests import SECRET, STATEFUL_SET, Manifest, Ref, ResourceKind, get_ref
+from sturdis.model.manifests import (
+    SECRET,
+    SERVICE,
+    STATEFUL_SET,
+    Manifest,
+    Ref,
+    ResourceKind,
+    get_ref,
+)
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.metadata import FIELD_MANAGER
 from sturdis.model.render.redis_conf import APPLICATION_USER
@@ -393,11 +401,11 @@ def connect(
 ) -> Iterator[tuple[Cluster, Spec]]:
     """Yield the requested cluster, and the spec with the requested namespace.
 
-    If `helm_values` is set and the deployment is a Helm release, the release's environment and
-    values are applied to the spec.
+    If `helm_values` is set and the deployment is a Helm release, the release's name, environment
+    and values are applied to the spec.
 
     Raises:
-        UsageError: `usage` if the namespace is invalid.
+        UsageError: `usage` if the namespace is invalid, or has several releases of the chart.
         SpecError: `spec.topology`.
         ClusterError: The context cannot be loaded (`cluster.none`,
             `cluster.unknown_context` or `cluster.kubeconfig`), or the API server
@@ -419,6 +427,9 @@ def connect(
         running_command.note_server(None, cluster.commands)
         spec = msgspec.structs.replace(spec, namespace=namespace)
         live = _get_stateful_set(cluster, spec)
+        if helm_values and not live and (name := _find_release_name(cluster, spec)):
+            spec = msgspec.structs.replace(spec, name=name)
+            live = _get_stateful_set(cluster, spec)
         if live and helm_values:
             spec = _apply_helm_values(cluster, spec, live, commands)
         yield cluster, _inherit_password_secret(spec, live)
@@ -429,6 +440,23 @@ def _get_stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
     with suppress_codes("cluster.forbidden"):
         return cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     return None
+
+
+def _find_release_name(cluster: Cluster, spec: Spec) -> str:
+    """Return the name that Helm has given the config's deployment, or an empty string."""
+    names: list[str] = []
+    with suppress_codes("cluster.forbidden"):
+        names = helm.list_release_names(spec.name, cluster.list(SERVICE, spec.namespace))
+    if spec.name in names:  # only its StatefulSet is missing
+        return ""
+    if len(names) > 1:
+        raise UsageError(
+            "usage",
+            f"the namespace {spec.namespace} has several releases of the chart {spec.name}",
+            why=f"they are named {', '.join(names)}",
+            do="set `name` to one of those in a copy of sturdis.yaml, and pass it with --spec",
+        )
+    return next(iter(names), "")
 
 
 def _apply_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Commands) -> Spec:

@@ -8,6 +8,7 @@ import base64
 import gzip
 import re
 import zlib
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -22,6 +23,9 @@ VALUES_COMMENT_PREFIX = "# sturdis values of"
 RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
 """Annotation giving the namespace of a Helm release's Secrets."""
 
+CHART_ANNOTATION = "sturdis/chart"
+"""Annotation on a release's client Service, with the name of the chart."""
+
 
 class ReleaseOverrides(msgspec.Struct, frozen=True):
     """The settings that a Helm release overrides in the base config."""
@@ -30,6 +34,15 @@ class ReleaseOverrides(msgspec.Struct, frozen=True):
     """The spec keys that the release's environment overrides."""
     values: dict[str, Any]
     """The spec keys that Helm values override."""
+
+
+def list_release_names(chart: str, services: Iterable[Manifest]) -> list[str]:
+    """Return the names under which a chart's releases run, given a namespace's Services."""
+    return sorted(
+        service["metadata"]["name"]
+        for service in services
+        if (service["metadata"].get("annotations") or {}).get(CHART_ANNOTATION) == chart
+    )
 
 
 def deployed_labels(release: str) -> dict[str, str]:

@@ -1,6 +1,5 @@
 """Detect changes to a rendered tree or chart that would cut the server off from its data."""
 
-import re
 from collections.abc import Iterator, Mapping
 
 from msgspec import Struct
@@ -19,10 +18,6 @@ from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 
 MIGRATE_ADVICE = f"move them with `{DEFAULT_COMMANDS.sturdis('migrate')}` (see docs/migrate.md)"
-
-ENVIRONMENT_FILE_PATTERN = re.compile(
-    r"/overlays/([^/]+)/kustomization\.yaml$|/environments/([^/]+)\.yaml$"
-)
 
 ARCHIVER_REMOVED_WARNING = (
     "this change removes the backup process, so backups will stop\nset archive.store to keep it"
@@ -65,6 +60,8 @@ def check_environments(
             else None
         )
         if before and after:
+            if is_chart and not previous_render.has_pinned_names(name, rendered):
+                before = replace(before, location=after.location)  # the release decides it
             plan = _check_data_safety(plan, label, before, after)
             if is_chart or old != new:  # `tree.plan_changes` already checked the overlay images
                 plan = check_image_change(plan, before.image, after.image, f"{label}: ")
@@ -127,16 +124,16 @@ def check_for_rename(plan: RenderPlan, origin: str, others: Mapping[str, str]) -
     return plan
 
 
-def check_removed_environments(plan: RenderPlan) -> Iterator[str]:
-    """Yield a problem for each environment whose overlay or chart file would be removed."""
-    for change in plan.changes:
-        if change.new is None and (match := ENVIRONMENT_FILE_PATTERN.search(change.path)):
-            name = match[1] or match[2]
-            yield (
-                f"the environment {name} will be removed, because the config file does not list "
-                "it\n"
-                f"to keep it, add {name}: {{}} under environments"
-            )
+def check_removed_environments(
+    name: str, found: Mapping[str, str], rendered: tree.FileTree
+) -> Iterator[str]:
+    """Yield a problem for each environment that the new files lack."""
+    old, new = (previous_render.list_environments(name, files) for files in (found, rendered))
+    for environment in sorted(old - new):
+        yield (
+            f"the environment {environment} will be removed, because the config file does not "
+            f"list it\nto keep it, add {environment}: {{}} under environments"
+        )
 
 
 def check_image_versions(*deployments: Spec) -> Iterator[str]:

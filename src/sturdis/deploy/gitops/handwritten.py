@@ -1,6 +1,6 @@
 """Detect handwritten manifests in the output directory on the first render."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import Any
@@ -52,7 +52,9 @@ def find_problems(
         if item["kind"] not in NEVER_PRUNED_KINDS
     }
     steps = []
-    if pruned := sorted(names - rendered_refs):
+    # With a prefix or a suffix, only `--prepare` knows the names in the cluster.
+    is_renamed = len(_list_base_names(spec.name, [*_parse_documents(texts)])) > 1
+    if not is_renamed and (pruned := sorted(names - rendered_refs)):
         steps.append(
             "keep the sync from deleting these objects, including any PVC and its data:\n"
             f"  {pruning.build_protect_command(pruned, commands)}"
@@ -78,7 +80,7 @@ def find_problems(
 
 def check_application(spec: Spec, texts: Iterable[str], repo_url: str) -> Iterator[str]:
     """Yield a problem if the rendered Application lacks settings of a handwritten one."""
-    application = next(_iter_namesakes(spec, texts, "Application"), None)
+    application = next(_iter_namesakes({spec.name}, texts, "Application"), None)
     if not application:
         return
     changes = []
@@ -105,11 +107,23 @@ def _find_other_locations(spec: Spec, files: Mapping[str, str]) -> Iterator[str]
     namespaces: list[str | None] = [spec.namespace]
     if any(_assigns_namespace(item, spec) for item in _parse_documents(files.values())):
         namespaces.append(None)
+    names = _list_base_names(spec.name, [*_parse_documents(files.values())])
     for path, text in files.items():
-        for item in _iter_namesakes(spec, [text], "StatefulSet"):
+        for item in _iter_namesakes(names, [text], "StatefulSet"):
             namespace = item["metadata"].get("namespace") or _find_kustomized_namespace(path, files)
             if namespace in namespaces:
                 yield path
+
+
+def _list_base_names(name: str, documents: Sequence[object]) -> set[str]:
+    """Return the names that the kustomizations' prefixes and suffixes can turn into this one."""
+    shorter = set()
+    for document in documents:
+        if isinstance(document, dict):
+            prefix, suffix = (str(document.get(key) or "") for key in ("namePrefix", "nameSuffix"))
+            if name.startswith(prefix) and name.endswith(suffix):
+                shorter.add(name.removeprefix(prefix).removesuffix(suffix))
+    return {name}.union(*(_list_base_names(base, documents) for base in shorter - {name}))
 
 
 def _find_kustomized_namespace(path: str, files: Mapping[str, str]) -> str | None:
@@ -135,10 +149,10 @@ def _assigns_namespace(document: object, spec: Spec) -> bool:
     return False
 
 
-def _iter_namesakes(spec: Spec, texts: Iterable[str], kind: str) -> Iterator[Manifest]:
-    """Yield the handwritten objects that have the deployment's name."""
+def _iter_namesakes(names: Collection[str], texts: Iterable[str], kind: str) -> Iterator[Manifest]:
+    """Yield the handwritten objects that have one of these names."""
     for item in _parse_objects(texts):
-        if (item["kind"], item["metadata"]["name"]) == (kind, spec.name) and not _is_rendered(item):
+        if item["kind"] == kind and item["metadata"]["name"] in names and not _is_rendered(item):
             yield item
 
 

@@ -3,6 +3,7 @@
 A file that cannot be parsed is treated as missing here; the plan reports it as edited.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -10,13 +11,21 @@ from typing import Any, NamedTuple
 import yaml
 
 from sturdis.deploy.gitops import chart, tree
+from sturdis.errors import SpecError
 from sturdis.model.manifests import STATEFUL_SET, Manifest
-from sturdis.model.render import hand_over
+from sturdis.model.render import hand_over, objects
 from sturdis.model.render.passwords import Destination
-from sturdis.model.spec import Spec
+from sturdis.model.spec import Spec, overrides
 from sturdis.model.spec.file import SpecFile
 
 PARSE_ERRORS = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError)
+
+EXAMPLE_ORIGIN = "https://git.example/run-make-render.git"
+"""The repository in the Application of apps/infrastructure, until `make render` has run."""
+
+_ENVIRONMENT_FILE_PATTERN = re.compile(
+    r"/overlays/([^/]+)/kustomization\.yaml$|/environments/([^/]+)\.yaml$"
+)
 
 
 class Succession(NamedTuple):
@@ -54,14 +63,42 @@ def load_chart_objects(
     name: str, environment: str, found: Mapping[str, str]
 ) -> dict[str, Manifest]:
     """Return the first object of each kind in a chart environment."""
-    text = found.get(f"{tree.CHARTS_DIR}/{name}/environments/{environment}.yaml", "")
     try:
-        return {
-            manifest["kind"]: manifest
-            for manifest in reversed([*yaml.load_all(text, Loader=tree.YAML_LOADER)])
-        }
-    except PARSE_ERRORS:
+        # Format 1 has each environment's objects, and later formats have its config.
+        if text := found.get(f"{tree.CHARTS_DIR}/{name}/environments/{environment}.yaml"):
+            manifests = [*yaml.load_all(text, Loader=tree.YAML_LOADER)]
+        else:
+            config = _load_chart_environments(name, found)[environment]["config"]
+            manifests = [*objects.deployment(overrides.apply_overrides(Spec(), config)).values()]
+        return {manifest["kind"]: manifest for manifest in reversed(manifests)}
+    except (*PARSE_ERRORS, SpecError):
         return {}
+
+
+def _load_chart_environments(name: str, files: Mapping[str, str]) -> Any:
+    text = files[f"{tree.CHARTS_DIR}/{name}/{chart.ENVIRONMENTS_FILENAME}"]
+    return _load_yaml(text)["environments"]
+
+
+def list_environments(name: str, files: Mapping[str, str]) -> set[str]:
+    """Return the names of a tree's or a chart's environments."""
+    matches = filter(None, map(_ENVIRONMENT_FILE_PATTERN.search, files))
+    names = {match[1] or match[2] for match in matches}
+    with suppress(*PARSE_ERRORS):
+        names.update(map(str, _load_chart_environments(name, files)))
+    return names
+
+
+def has_pinned_names(name: str, files: Mapping[str, str]) -> bool:
+    """Return whether a chart gives every release the config's name and namespace.
+
+    Format 1 always did. Argo CD lets no template look at the cluster, so later renders keep that.
+    """
+    root = f"{tree.CHARTS_DIR}/{name}"
+    with suppress(*PARSE_ERRORS):
+        if _load_yaml(files[f"{root}/values.yaml"])["fullnameOverride"]:
+            return True
+    return any(path.startswith(f"{root}/environments/") for path in files)
 
 
 def get_selected_environment(name: str, files: Mapping[str, str]) -> str | None:
@@ -73,6 +110,15 @@ def get_selected_environment(name: str, files: Mapping[str, str]) -> str | None:
         return str(path.rpartition("/")[2])
     except PARSE_ERRORS:
         return None
+
+
+def get_revision(text: str) -> str | None:
+    """Return the revision that a rendered Application tracks, unless it only has a placeholder."""
+    with suppress(*PARSE_ERRORS):
+        source = _load_yaml(text)["spec"]["source"]
+        if text.startswith(f"# {tree.GENERATED_HEADER}") and source["repoURL"] != EXAMPLE_ORIGIN:
+            return str(source["targetRevision"])
+    return None
 
 
 def _find_environment_switch(

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -84,7 +84,13 @@ def render(
     sums_path = chart.checksum_file_path(file) if helm else tree.checksum_file_path(file)
     configured = file
     file, secret_advice = _choose_secrets(file, folder, sums_path)
-    rendered = chart.render_chart(file, configured) if helm else tree.render_tree(file, source)
+    if helm:
+        previous = _read_chart_records(folder, file.base.spec.name)
+        pins_names = previous_render.has_pinned_names(file.base.spec.name, previous)
+        rendered = chart.render_chart(file, configured, pins_names=pins_names)
+        secret_advice = [chart.SECRET_ADVICE for _advice in secret_advice]
+    else:
+        rendered = tree.render_tree(file, source)
     plan = _build_plan(folder, file, rendered, sums_path=sums_path, commands=commands or Commands())
     plan = replace(plan, warnings=(*secret_advice, *plan.warnings))
     if confirm is not None:
@@ -111,7 +117,9 @@ def _build_plan(
         *(deployment.spec for deployment in (file.base, *file.environments.values()))
     )
     plan = replace(plan, warnings=(*image_warnings, *policy_warnings, *topology_warnings))
-    plan = replace(plan, problems=(*plan.problems, *guards.check_removed_environments(plan)))
+    if plan.changes:
+        removed = guards.check_removed_environments(file.base.spec.name, existing, rendered)
+        plan = replace(plan, problems=(*plan.problems, *removed))
     recorded = tree.parse_spec_path(existing.get(sums_path, ""))
     if plan.changes and origin and recorded not in ("", origin) and (folder / recorded).is_file():
         problem = (
@@ -178,14 +186,23 @@ def _read_previous_render(
         return found
     spec = file.base.spec
     own = _read_unlisted_files(folder, spec.name)
-    elsewhere = dict(_read_tracked_manifests(folder, spec.name))
+    elsewhere = dict(_read_tracked_manifests(folder))
     if handwritten.find_location(spec, own.values(), elsewhere):
         return Destination.HANDWRITTEN
-    charts = folder.glob(f"{tree.CHARTS_DIR}/{spec.name}/environments/*.yaml")
-    if paths := [path.relative_to(folder).as_posix() for path in charts]:
-        return _read_files(folder, [*paths, f"{tree.CHARTS_DIR}/{spec.name}/values.yaml"])
+    if records := _read_chart_records(folder, spec.name):
+        return records
     has_tree = f"{tree.APPS_DIR}/{spec.name}/{tree.BASE_STATEFUL_SET_PATH}" in own
     return own if has_tree else Destination.NEW
+
+
+def _read_chart_records(folder: Path, name: str) -> dict[str, str]:
+    """Read the files that describe a chart's environments, without relying on its checksum file."""
+    root = f"{tree.CHARTS_DIR}/{name}"
+    paths = [
+        path.relative_to(folder).as_posix() for path in folder.glob(f"{root}/environments/*.yaml")
+    ]
+    files = _read_files(folder, [*paths, f"{root}/{chart.ENVIRONMENTS_FILENAME}"])
+    return files and files | _read_files(folder, [f"{root}/values.yaml"])
 
 
 def _read_unlisted_files(folder: Path, name: str) -> dict[str, str]:
@@ -203,15 +220,15 @@ def _find_takeover_problems(folder: Path, file: SpecFile, commands: Commands) ->
         commands, environment=environment, namespace=spec.namespace, spec_namespace=spec.namespace
     )
     texts = list(_read_unlisted_files(folder, spec.name).values())
-    elsewhere = dict(_read_tracked_manifests(folder, spec.name))
+    elsewhere = dict(_read_tracked_manifests(folder))
     yield from handwritten.find_problems(spec, texts, commands, elsewhere)
     if source := _find_git_source(file, folder):
         all_texts = [*texts, *elsewhere.values()]
         yield from handwritten.check_application(spec, all_texts, source.repo_url)
 
 
-def _read_tracked_manifests(folder: Path, name: str) -> Iterable[tuple[str, str]]:
-    """Yield the path and text of the files in Git that may deploy a server with this name."""
+def _read_tracked_manifests(folder: Path) -> Iterable[tuple[str, str]]:
+    """Yield the path and text of the files in Git that may deploy a server."""
     from sturdis.deploy.gitops.work_tree import find_work_tree
 
     paths: list[Path] = []
@@ -222,11 +239,7 @@ def _read_tracked_manifests(folder: Path, name: str) -> Iterable[tuple[str, str]
         with suppress(OSError):
             text = "" if path.is_symlink() else path.read_text(errors="replace")
             is_kustomization = path.stem == "kustomization" or "fluxcd.io" in text
-            if (
-                (name in text and "StatefulSet" in text)
-                or "argoproj.io" in text
-                or is_kustomization
-            ):
+            if "StatefulSet" in text or "argoproj.io" in text or is_kustomization:
                 yield path.relative_to(folder.resolve()).as_posix(), text
 
 
@@ -291,7 +304,8 @@ def render_compose(
 def _read_existing_files(folder: Path, rendered: tree.FileTree, sums_path: str) -> dict[str, str]:
     """Read the existing files that belong to the current or previous render."""
     sums = _read_files(folder, [sums_path]).get(sums_path, "")
-    formats.require_known(str(folder / sums_path), tree.parse_format_version(sums))
+    newest = tree.get_format_version(sums_path)
+    formats.require_known(str(folder / sums_path), tree.parse_format_version(sums), newest)
     return _read_files(folder, tree.list_managed_paths(rendered, sums_path, sums))
 
 
@@ -388,4 +402,18 @@ def _find_git_source(file: SpecFile, folder: Path) -> GitSource | None:
             "remote add origin ADDRESS`. If you do not use Argo CD, set gitops: "
             "{application: false}",
         )
-    return GitSource(address, work_tree.folder if work_tree else "")
+    branches = work_tree.list_branches() if work_tree and not gitops.repo_url else set()
+    revision = _choose_revision(file, folder, branches)
+    return GitSource(address, work_tree.folder if work_tree else "", revision)
+
+
+def _choose_revision(file: SpecFile, folder: Path, branches: Collection[str]) -> str:
+    """Return HEAD, the remote's default branch, if the default revision is not a branch there."""
+    deployed = file.environments.get(file.base.spec.gitops.environment, file.base)
+    if deployed.find_origin(("gitops", "revision")):
+        return ""
+    # A later render keeps the choice, because a clone in CI can lack any branch.
+    path = f"{tree.APPS_DIR}/{file.base.spec.name}.yaml"
+    previous = previous_render.get_revision(_read_files(folder, [path]).get(path, ""))
+    is_missing = branches and deployed.spec.gitops.revision not in branches
+    return "HEAD" if previous == "HEAD" or (is_missing and previous is None) else ""

@@ -17,15 +17,14 @@ from msgspec.structs import replace
 from sturdis.model import formats, manifests, servers
 from sturdis.model import spec as specs
 from sturdis.model.manifests import Manifest
-from sturdis.model.render import metadata, objects, yamltext
+from sturdis.model.render import metadata, monitoring, objects, yamltext
 from sturdis.model.render.narrowing import get_stricter_policy_warnings
 from sturdis.model.render.objects import GitSource
 from sturdis.model.servers import ServerChange, ServerChangeVerdict
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 
-APPS_DIR = "apps/infrastructure"
-"""Directory that contains the Kustomize trees."""
+APPS_DIR = metadata.APPS_DIR
 
 CHARTS_DIR = "charts"
 """Directory that contains the Helm charts."""
@@ -45,8 +44,9 @@ KUSTOMIZATION_FILENAME = "kustomization.yaml"
 CHECKSUM_FILENAME = "rendered.sha256"
 """Name of the sha256sum-format file used to detect manual edits."""
 
-FORMAT_LINE = f"# format: {formats.FIRST_VERSION}\n"
-"""First line of the checksum file: a comment that holds the tree's format version."""
+CHART_FORMAT = 2
+"""The format version of a chart whose names follow the release. An older `render` would undo that.
+"""
 
 SPEC_PATH_PATTERN = re.compile(r"(?m)^# spec: (.*?)\r?\n")
 """Matches the config path in a checksum file, used to detect a renamed deployment."""
@@ -73,6 +73,7 @@ def render_tree(file: SpecFile, source: GitSource | None) -> FileTree:
         desired = objects.deployment(deployment.spec)
         for path, text in _render_overlay(base, desired):
             own_files[f"overlays/{environment}/{path}"] = text
+    own_files |= monitoring.render_runbook(item.spec for item in deployments)
     files = {f"{APPS_DIR}/{name}/{path}": text for path, text in own_files.items()}
     if source is not None:
         application = objects.build_argocd_application(
@@ -98,13 +99,18 @@ def checksum_file_path(file: SpecFile) -> str:
     return f"{APPS_DIR}/{file.base.spec.name}/{CHECKSUM_FILENAME}"
 
 
-def format_checksums(rendered: FileTree) -> str:
+def get_format_version(sums_path: str) -> int:
+    """Return the format version in which a tree, chart or Compose file is written."""
+    return CHART_FORMAT if sums_path.startswith(f"{CHARTS_DIR}/") else formats.FIRST_VERSION
+
+
+def format_checksums(rendered: FileTree, version: int = formats.FIRST_VERSION) -> str:
     """Return the contents of the checksum file, with paths relative to the tree root.
 
     Shared files are left out, so that no deployment removes them.
     """
     own_files = {path: text for path, text in rendered.items() if not path.startswith(SHARED_DIR)}
-    return FORMAT_LINE + "".join(
+    return f"# format: {version}\n" + "".join(
         f"{file_digest(text)}  {path}\n" for path, text in own_files.items()
     )
 
@@ -361,7 +367,7 @@ def plan_changes(
         origin: The config path to record, relative to the output directory.
     """
     before = parse_checksums(found.get(sums_path, ""))
-    sums = format_checksums(rendered)
+    sums = format_checksums(rendered, get_format_version(sums_path))
     text = f"{sums}# spec: {origin}\n" if origin else sums
     desired = {**rendered, sums_path: text}
     changes = [
@@ -378,7 +384,7 @@ def plan_changes(
     recorded = SPEC_PATH_PATTERN.sub("", found.get(sums_path, ""))
     if [change.path for change in changes] == [sums_path] and sums in {
         recorded,
-        FORMAT_LINE + recorded,
+        format_checksums({}) + recorded,
     }:
         changes = []  # ignore changes that only affect comments
     problems, notes = _check_image_changes(sums_path, found, desired)

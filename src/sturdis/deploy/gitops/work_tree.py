@@ -37,6 +37,17 @@ class WorkTree(Struct, frozen=True):
         address = _run_git(self.working_dir, "remote", "get-url", "origin")
         return _strip_credentials(address) if address else None
 
+    def list_branches(self) -> set[str]:
+        """Return the branches of `origin`, or the local ones if it has none yet.
+
+        Raises:
+            SpecError: `spec.work_tree` if a Git command failed.
+        """
+        for prefix in ("refs/remotes/origin/", "refs/heads/"):
+            if names := _run_git(self.working_dir, "for-each-ref", "--format=%(refname)", prefix):
+                return {name.removeprefix(prefix) for name in names.split("\n")}
+        return set()
+
     def list_yaml_files(self) -> list[Path]:
         """Return the tracked YAML files below `working_dir`.
 

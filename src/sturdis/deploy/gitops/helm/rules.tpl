@@ -42,12 +42,14 @@
       {{- if or (not (contains ":" (base $value))) (hasSuffix ":latest" $value) -}}
         {{- fail (printf "%s: %s changes with every release; use the tag of a release, or a digest" $key $value) -}}
       {{- end -}}
-    {{- else if has $key (list "labels" "annotations") -}}
+    {{- else if hasKey $.constants.ownKeys $key -}}
       {{- range $name, $_ := $value -}}
-        {{- if regexMatch $.constants.ownKeys $name -}}
+        {{- if regexMatch (get $.constants.ownKeys $key) $name -}}
           {{- fail (printf "%s.%s: Sturdis sets it; use another key" $key $name) -}}
         {{- end -}}
       {{- end -}}
+    {{- else if and (eq $key "access.clientNamespaces") $value (ne (get $.settings "access.networkPolicy" | toString) "true") -}}
+      {{- fail "access.clientNamespaces: it has no effect without access.networkPolicy: true" -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}
@@ -57,8 +59,8 @@
   {{- $d := .deployment -}}
   {{- if not (or $d.isAccessConfigured (hasKey .given "access.passwordSecret")) -}}
     {{- /* While a volume grows, its pod runs without a StatefulSet. */ -}}
-    {{- $set := lookup "apps/v1" "StatefulSet" $d.namespace $d.name -}}
-    {{- with or (dig "spec" "template" "" $set) (lookup "v1" "Pod" $d.namespace $d.pod) -}}
+    {{- $set := lookup "apps/v1" "StatefulSet" .namespace .name -}}
+    {{- with or (dig "spec" "template" "" $set) (lookup "v1" "Pod" .namespace (print .name "-0")) -}}
       {{- $secret := "" -}}
       {{- range (first .spec.containers).env -}}
         {{- $secret = or $secret (dig "valueFrom" "secretKeyRef" "name" "" .) -}}
@@ -75,8 +77,8 @@
 {{- /* Kubernetes would refuse a changed claim template only after other objects were changed. */ -}}
 {{- define "sturdis.checkVolume" -}}
   {{- $d := .deployment -}}
-  {{- $grow := printf "set storage.size: %s in sturdis.yaml, and run: sturdis grow%s" .fields.size $d.options -}}
-  {{- with lookup "apps/v1" "StatefulSet" $d.namespace $d.name -}}
+  {{- $grow := printf "set storage.size: %s in sturdis.yaml, and run: sturdis grow%s -n %s" .fields.size $d.options .namespace -}}
+  {{- with lookup "apps/v1" "StatefulSet" .namespace .name -}}
     {{- range .spec.volumeClaimTemplates -}}
       {{- $size := .spec.resources.requests.storage -}}
       {{- $bytes := include "sturdis.bytes" $size | int64 -}}
@@ -91,11 +93,11 @@
     {{- end -}}
   {{- else -}}
     {{- /* A claim outlives its StatefulSet, and keeps its size. */ -}}
-    {{- if and $d.claim (or .isUpgrade (hasKey .given "storage.size")) -}}
-      {{- with lookup "v1" "PersistentVolumeClaim" $d.namespace $d.claim -}}
+    {{- if and (not $d.hasExistingClaim) (or .Release.IsUpgrade (hasKey .given "storage.size")) -}}
+      {{- with lookup "v1" "PersistentVolumeClaim" .namespace .fields.claim -}}
         {{- $size := .spec.resources.requests.storage -}}
         {{- if lt (include "sturdis.bytes" $size | int64) $.fields.sizeBytes -}}
-          {{- fail (printf "storage.size: the claim %s exists with %s. Use --set storage.size=%s; to grow it afterwards, %s" $d.claim $size $size $grow) -}}
+          {{- fail (printf "storage.size: the claim %s exists with %s. Use --set storage.size=%s; to grow it afterwards, %s" $.fields.claim $size $size $grow) -}}
         {{- end -}}
       {{- end -}}
     {{- end -}}

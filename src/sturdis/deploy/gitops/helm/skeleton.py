@@ -1,25 +1,28 @@
-"""Generate the Helm template from `render` output to keep the two in sync.
+"""Generate the Helm templates from `render` output to keep the two in sync.
 
 The config is rendered with a placeholder for each value, once per combination of values that affect
 the objects' structure. The results are merged, and each placeholder becomes a template action that
 prints a field computed by values.tpl.
 """
 
+import json
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from sturdis.deploy.gitops.helm import variants
-from sturdis.deploy.gitops.helm.variants import Variant
+from sturdis.deploy.gitops.helm.variants import Choice, Variant
 from sturdis.model import liveness
-from sturdis.model.manifests import NAMESPACE, STATEFUL_SET, Manifest, get_pod_template
+from sturdis.model.manifests import NAMESPACE, NETWORK_POLICY, Manifest, get_pod_template
 from sturdis.model.render import (
+    dashboard,
     haproxy_conf,
     metadata,
     objects,
     redis_conf,
+    replication,
     sentinel_conf,
     workload,
     yamltext,
@@ -28,6 +31,23 @@ from sturdis.model.spec import Memory, Spec, Thresholds
 from sturdis.model.spec.failover import Failover
 from sturdis.model.spec.pod import Toleration
 from sturdis.text import units
+
+NAME_MARKER = "0name-0"
+NAMESPACE_MARKER = "0namespace0"
+"""Like real names, these need no quotes in a shell. In YAML they get quotes, as `123` would."""
+
+_MARKED_SPEC = Spec(NAME_MARKER, NAMESPACE_MARKER)
+NAME_PLACEHOLDERS = {
+    NAME_MARKER: "<<value:name>>",
+    NAME_MARKER.upper().replace("-", "_"): "<<value:variableName>>",
+    NAMESPACE_MARKER: "<<value:namespace>>",
+    dashboard.compute_uid(_MARKED_SPEC): "<<value:dashboardId>>",
+    **{
+        replication.derive_sentinel_id(_MARKED_SPEC, number): f"<<value:sentinelId{number}>>"
+        for number in range(metadata.SENTINEL_POD_COUNT)
+    },
+}
+_NAME_PATTERN = re.compile("|".join(NAME_PLACEHOLDERS))
 
 LIMIT_MARKER = 1_234_567_891
 MAXMEMORY_MARKER = 612_745_679
@@ -76,6 +96,13 @@ _OPTIONAL_LINE_PATTERN = re.compile(r'( *\w+:) "<<value:(\w+)\?>>"')
 _LIST_ITEMS_PATTERN = re.compile(r'( *-) key: "<<value:(\w+)\*>>"')
 """Matches a placeholder line that expands to the items of a list."""
 
+CLIENT_NAMESPACE_MARKER = "<<client>>"
+_CLIENT_PEER_PATTERN = re.compile(rf'( *-) (".*{CLIENT_NAMESPACE_MARKER}.*")')
+"""Matches a NetworkPolicy peer, as JSON in a string, that is repeated for each namespace."""
+
+_DIGEST_PATTERN = re.compile(r"<<digest:([\w-]+)>>")
+"""Matches the placeholder for the digest of the ConfigMap in a file."""
+
 _MAXMEMORY_COMMENT_PATTERN = re.compile(r"( *# )(<<value:maxmemoryText>>.*)")
 """Matches the maxmemory comment in redis.conf, which wraps differently depending on the values."""
 
@@ -94,16 +121,27 @@ OPTIONAL_OBJECTS = {
 }
 
 
-def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
-    """Replace each Helm value in the spec with a placeholder, enabling the options in `on`.
+def group_by_shape(environments: Mapping[str, Spec]) -> dict[str, str]:
+    """Map each environment to the first one that differs from it only in Helm values."""
+    first_names: dict[str, str] = {}
+    return {
+        name: first_names.setdefault(repr(insert_placeholders(spec)), name)
+        for name, spec in environments.items()
+    }
 
-    Environments that give the same result can share one template.
-    """
+
+def insert_placeholders(spec: Spec, variant: Variant = frozenset()) -> Spec:
+    """Replace each Helm value in the spec with a placeholder, or with its choice in a variant."""
+    on = {field for field, value in variant if value is True}
     server, tools, proxy = (
         "@" if f"{image}Digest" in on else "" for image in ("server", "tools", "proxy")
     )
-    has_password = "passwordSecret" in on or metadata.is_replicated(spec)
-    secret = "<<value:passwordSecret>>" if has_password else None
+    access = replace(
+        spec.access,
+        password_secret=spec.access.password_secret and "<<value:passwordSecret>>",
+        network_policy="namespaces" if "admitsNamespaces" in on else "networkPolicy" in on,
+        client_namespaces=(CLIENT_NAMESPACE_MARKER,),
+    )
     pod = replace(
         spec.pod,
         cpu=CPU_MARKER,
@@ -114,6 +152,9 @@ def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
         priority_class="<<value:priorityClass?>>",
         pull_secrets=("<<value:imagePullSecrets>>",),
         lost_node_seconds=NODE_TIMEOUT_MARKER if "lostNodeSeconds" in on else None,
+        labels={},
+        annotations={},
+        service_name=NAME_MARKER if spec.pod.service_name == spec.name else spec.pod.service_name,
     )
     monitoring = replace(
         spec.monitoring,
@@ -122,15 +163,18 @@ def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
         rules=True,
         dashboard=True,
         thresholds=THRESHOLD_MARKERS,
+        labels={},
     )
     return replace(
         spec,
+        name=NAME_MARKER,
+        namespace=NAMESPACE_MARKER,
         engine=replace(spec.engine, image=f"<<value:engineImage>>{server}"),
         tools=replace(spec.tools, image=f"<<value:toolsImage>>{tools}"),
         proxy=replace(spec.proxy, image=spec.proxy.image and f"<<value:proxyImage>>{proxy}"),
         memory=Memory(limit=LIMIT_MARKER, maxmemory=MAXMEMORY_MARKER),
         storage=replace(spec.storage, storage_class="<<value:storageClass?>>", size=SIZE_MARKER),
-        access=replace(spec.access, password_secret=secret),
+        access=access,
         failover=Failover(SCRIPT_TIMEOUT_MARKER),
         pod=pod,
         monitoring=monitoring,
@@ -139,65 +183,80 @@ def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
     )
 
 
-def build_template(spec: Spec) -> str:
-    """Build the deployment's Helm template, excluding user labels and annotations."""
-    rendered = {
-        variant: objects.deployment(insert_placeholders(spec, variant))
-        for variant in variants.list_variants(list(_iter_switches(spec)))
-    }
-    lines: list[str] = []
-    for name, manifest in rendered[frozenset()].items():
-        if manifest["kind"] == NAMESPACE.kind:
-            continue
-        texts = _render_variants(
-            {variant: by_file[name] for variant, by_file in rendered.items()}, spec
-        )
-        document = ["---", *variants.merge(texts, _to_template_line)]
-        switch = OPTIONAL_OBJECTS.get(name)
-        lines += [f"{{{{- if .{switch} }}}}", *document, "{{- end }}"] if switch else document
-    return "\n".join(lines)
+def build_templates(shapes: Mapping[str, Spec]) -> dict[str, str]:
+    """Return each object's template by file name. `shapes` has one environment of each shape."""
+    choices = {"shape": [*shapes], **_list_switches(shapes.values())}
+    texts: dict[str, dict[Variant, str]] = {}
+    meaningless = {("networkPolicy", False), ("admitsNamespaces", True)}
+    all_variants = [item for item in variants.list_variants(choices) if not meaningless <= item]
+    cache: dict[str, str] = {}  # most objects are the same in most variants
+    for variant in all_variants:
+        spec = insert_placeholders(shapes[str(dict(variant)["shape"])], variant)
+        by_file = objects.deployment(spec)
+        for name, manifest in by_file.items():
+            if manifest["kind"] == NAMESPACE.kind:  # Helm would delete it, along with the data
+                continue
+            if (key := repr(manifest)) not in cache:
+                cache[key] = _render_manifest(manifest, by_file, spec)
+            texts.setdefault(name, dict.fromkeys(all_variants, ""))[variant] = cache[key]
+    return {name: _build_template(name, by_variant) for name, by_variant in texts.items()}
 
 
-def _iter_switches(spec: Spec) -> Iterator[str]:
-    """Yield the template fields that toggle optional parts of the manifests."""
-    yield from ("cpuLimit", "affinity", "serverDigest", "lostNodeSeconds")
-    if not metadata.is_replicated(spec):
-        yield "passwordSecret"
-    if metadata.has_proxy(spec):
-        yield "proxyDigest"
-    if spec.archive.store or spec.monitoring.watch.secret:
-        yield "toolsDigest"
+def _list_switches(specs: Iterable[Spec]) -> dict[str, Sequence[Choice]]:
+    """Return the template fields that toggle optional parts of the manifests."""
+    names = ["cpuLimit", "affinity", "serverDigest", "lostNodeSeconds"]
+    names += ["networkPolicy", "admitsNamespaces"]
+    for spec in specs:
+        if metadata.has_proxy(spec):
+            names.append("proxyDigest")
+        if spec.archive.store or spec.monitoring.watch.secret:
+            names.append("toolsDigest")
+    return dict.fromkeys(names, (False, True))
 
 
-def _render_variants(manifests: Mapping[Variant, Manifest], spec: Spec) -> dict[Variant, str]:
-    """Return the YAML for each variant of an object, rendering identical variants only once."""
-    distinct = {repr(manifest): manifest for manifest in manifests.values()}
-    texts = {key: _render_manifest(manifest, spec) for key, manifest in distinct.items()}
-    return {variant: texts[repr(manifest)] for variant, manifest in manifests.items()}
+def _build_template(file_name: str, texts: Mapping[Variant, str]) -> str:
+    lines = [*variants.merge(texts, _to_template_line)]
+    if switch := OPTIONAL_OBJECTS.get(file_name):
+        lines = [f"{{{{- if .{switch} }}}}", *lines, "{{- end }}"]
+    name = f'"sturdis.{file_name.removesuffix(".yaml")}"'
+    head = f'{{{{- include "sturdis.print" (list . {name}) }}}}\n{{{{- define {name} }}}}'
+    return "\n".join([head, *lines, "{{- end }}\n"])
 
 
-def _render_manifest(manifest: Manifest, spec: Spec) -> str:
+def _render_manifest(manifest: Manifest, by_file: Mapping[str, Manifest], spec: Spec) -> str:
     manifest = objects.relabel_for_helm(manifest)
     if workload.CONFIG_FILENAME in manifest.get("data", ()):
         manifest["data"][workload.CONFIG_FILENAME] = _unwrap_maxmemory_comment(
             manifest["data"][workload.CONFIG_FILENAME], spec
         )
+    if manifest["kind"] == NETWORK_POLICY.kind:
+        for rule in manifest["spec"].get("ingress", ()):
+            if "from" in rule:
+                rule["from"] = [*map(_collapse_client_peer, rule["from"])]
     if pod := get_pod_template(manifest):
         for field, marker in POD_FIELD_MARKERS.items():
             if pod["spec"].get(field) == marker:
                 pod["spec"][field] = f"<<value:{field}?>>"
-        is_proxy = manifest["metadata"]["name"] == metadata.proxy_name(spec)
-        has_scripts = manifest["kind"] == STATEFUL_SET.kind and not metadata.is_plain(spec)
-        if has_scripts or is_proxy:  # values.tpl computes the digest
-            pod["metadata"]["annotations"][workload.CONFIG_DIGEST_ANNOTATION] = ""
+        _insert_digest_placeholder(pod["metadata"].get("annotations", {}), by_file)
     return yamltext.dump_document(manifest)
+
+
+def _collapse_client_peer(peer: Manifest) -> Manifest | str:
+    text = json.dumps(peer)
+    return text if CLIENT_NAMESPACE_MARKER in text else peer
+
+
+def _insert_digest_placeholder(annotations: Manifest, by_file: Mapping[str, Manifest]) -> None:
+    digest = annotations.get(workload.CONFIG_DIGEST_ANNOTATION)
+    for name, config in by_file.items():
+        if digest and name.endswith("configmap.yaml") and digest == workload.config_digest(config):
+            placeholder = f"<<digest:{name.removesuffix('.yaml')}>>"
+            annotations[workload.CONFIG_DIGEST_ANNOTATION] = placeholder
 
 
 def _unwrap_maxmemory_comment(conf: str, spec: Spec) -> str:
     """Return redis.conf with the maxmemory comment joined into a single line."""
-    directives = redis_conf.iter_directives(
-        insert_placeholders(spec), redis_conf.ServerSetup("", "", 0)
-    )
+    directives = redis_conf.iter_directives(spec, redis_conf.ServerSetup("", "", 0))
     directive = next(candidate for candidate in directives if candidate.name == "maxmemory")
     wrapped = str(directive).partition("# Source:")[0]
     return conf.replace(wrapped, f"# {directive.reason}\n")
@@ -206,6 +265,11 @@ def _unwrap_maxmemory_comment(conf: str, spec: Spec) -> str:
 def _to_template_line(line: str) -> str:
     """Convert a line of YAML to Go template syntax."""
     line = _NUMBER_PATTERN.sub(lambda number: NUMBER_PLACEHOLDERS[number[0]], line)
+    line = _NAME_PATTERN.sub(lambda name: NAME_PLACEHOLDERS[name[0]], line)
+    if match := _CLIENT_PEER_PATTERN.fullmatch(line):
+        peer = _FIELD_PATTERN.sub(r"{{ $.\1 }}", json.loads(match[2]))
+        item = peer.replace(CLIENT_NAMESPACE_MARKER, "{{ . }}")
+        return f"{{{{- range .clientNamespaces }}}}\n{match[1]} {item}\n{{{{- end }}}}"
     if match := _OPTIONAL_LINE_PATTERN.fullmatch(line):
         return f"{{{{- with .{match[2]} }}}}\n{match[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"
     if match := _LIST_ITEMS_PATTERN.fullmatch(line):
@@ -215,5 +279,6 @@ def _to_template_line(line: str) -> str:
         text = f'printf "{_FIELD_PATTERN.sub("%s", match[2])}" {fields}'
         return f'{match[1]}{{{{ {text} | wrapWith {redis_conf.COMMENT_WIDTH} "\\n{match[1]}" }}}}'
     line = _FIELD_PATTERN.sub(r"{{ .\1 }}", re.sub(r"\{(?=\{|<<)", '{{ "{" }}', line))
+    line = _DIGEST_PATTERN.sub(r'{{ include "sturdis.digest" (list . "sturdis.\1") }}', line)
     # Stop a following `{{-` from trimming significant whitespace in scripts or blank lines.
     return line if line and not line[-1].isspace() else f'{line}{{{{ "" }}}}'

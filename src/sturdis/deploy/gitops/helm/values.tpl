@@ -1,11 +1,12 @@
 {{- /*
 Each of these templates takes one dictionary, and may add to it:
-  Values      the chart's values
+  Values      the chart's values, along with Helm's Release and Chart
   deployment  the environment's entry in deployments.yaml
   constants   the numbers and names that the validation rules use
   given       the values that were given, by dotted key
   settings    all values by dotted key: the Helm value, or the default from sturdis.yaml
-  fields      what the template of the objects prints
+  name        the objects' name, along with their namespace
+  fields      what the templates of the objects print
 */ -}}
 
 {{- /* Adds given and settings. As in an environment, mappings are merged and lists replaced. */ -}}
@@ -50,7 +51,17 @@ Each of these templates takes one dictionary, and may add to it:
   {{- with get $s "pod.cpuLimit" -}}{{- $cpuLimit = include "sturdis.cores" . -}}{{- end -}}
   {{- $percent := get $s "monitoring.thresholds.memoryPercent" | int64 -}}
   {{- $script := get $s "failover.longestScriptSeconds" | int64 -}}
+  {{- $secret := get $s "access.passwordSecret" -}}
+  {{- $ownsSecret := not (or $secret .deployment.isOpen) -}}
+  {{- $policy := get $s "access.networkPolicy" -}}
   {{- $_ := set . "fields" (dict
+    "shape" .deployment.shape
+    "name" .name
+    "namespace" .namespace
+    "variableName" (upper .name | replace "-" "_")
+    "dashboardId" (printf "%s/%s" .namespace .name | sha256sum | trunc 12 | print "sturdis-")
+    "claim" (ternary .deployment.claim (printf "data-%s-0" .name) .deployment.hasExistingClaim)
+    "commentPatterns" $c.comments
     "limitBytes" $limit
     "limit" (include "sturdis.quantity" $limit)
     "limitText" (include "sturdis.human" $limit)
@@ -61,7 +72,11 @@ Each of these templates takes one dictionary, and may add to it:
     "sizeBytes" $size
     "size" (include "sturdis.quantity" $size)
     "storageClass" (get $s "storage.class")
-    "passwordSecret" (get $s "access.passwordSecret")
+    "ownsSecret" $ownsSecret
+    "passwordSecret" (ternary (print .name "-passwords") $secret $ownsSecret)
+    "networkPolicy" (not (empty $policy))
+    "admitsNamespaces" (eq (toString $policy) "namespaces")
+    "clientNamespaces" (get $s "access.clientNamespaces")
     "engineImage" (get $s "engine.image")
     "exporterImage" (get $s "monitoring.exporter.image")
     "toolsImage" (get $s "tools.image")
@@ -89,50 +104,7 @@ Each of these templates takes one dictionary, and may add to it:
     "replTimeout" (add $c.replTimeout $script)
     "silentProbes" (max $c.silentProbes (add (div $script $c.probeSeconds) $c.spareProbes))
   ) -}}
-{{- end -}}
-
-{{- /* Prints the objects, with the user's labels and annotations and the ConfigMaps' digests. */ -}}
-{{- define "sturdis.objects" -}}
-  {{- $labels := get .settings "labels" -}}
-  {{- $annotations := get .settings "annotations" -}}
-  {{- $digests := dict -}}
-  {{- range include .deployment.template .fields | splitList "\n---\n" | rest -}}
-    {{- $object := fromYaml (print . "\n") -}}
-    {{- with $object.Error -}}{{- fail . -}}{{- end -}}
-    {{- $places := list $object.metadata -}}
-    {{- if eq $object.kind "ConfigMap" -}}
-      {{- $config := "" -}}
-      {{- range $name, $text := $object.data -}}
-        {{- with get $.constants.comments (ext $name) -}}
-          {{- $text = regexReplaceAll . $text "" -}}
-        {{- end -}}
-        {{- $config = print $config $name "\x00" $text "\x00" -}}
-      {{- end -}}
-      {{- $_ := set $digests $object.metadata.name (sha256sum $config) -}}
-    {{- else if eq $object.kind "CronJob" -}}
-      {{- $_ := mergeOverwrite $object.spec.jobTemplate.spec.template.metadata.labels $labels -}}
-    {{- else if has $object.kind (list "StatefulSet" "Deployment" "DaemonSet") -}}
-      {{- $places = append $places $object.spec.template.metadata -}}
-      {{- $own := $object.spec.template.metadata.annotations | default dict -}}
-      {{- if eq (dig $.constants.configDigest "none" $own) "" -}}
-        {{- range $object.spec.template.spec.volumes -}}
-          {{- with get $digests (dig "configMap" "name" "" .) -}}
-            {{- $_ := set $own $.constants.configDigest . -}}
-          {{- end -}}
-        {{- end -}}
-      {{- end -}}
-    {{- end -}}
-    {{- range $places -}}
-      {{- if has $object.kind (list "ServiceMonitor" "PrometheusRule") -}}
-        {{- /* monitoring.labels take precedence, since Prometheus selects by them. */ -}}
-        {{- $_ := set . "labels" (mergeOverwrite (deepCopy $labels) .labels) -}}
-      {{- else -}}
-        {{- $_ := mergeOverwrite .labels $labels -}}
-      {{- end -}}
-      {{- if $annotations -}}
-        {{- $_ := set . "annotations" (mergeOverwrite (.annotations | default dict) $annotations) -}}
-      {{- end -}}
-    {{- end -}}
-    {{- printf "%s\n---\n" (toYaml $object) -}}
+  {{- range until (int $c.sentinelPods) -}}
+    {{- $_ := set $.fields (print "sentinelId" .) (printf "%s.%s.%d" $.namespace $.name . | sha1sum) -}}
   {{- end -}}
 {{- end -}}
