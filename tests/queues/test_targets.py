@@ -197,6 +197,39 @@ def test_clean_finds_all_queues_next_to_a_cache_in_few_round_trips(tmp_path):
 
 
 @pytest.mark.slow
+def test_queues_share_the_round_trips_of_a_search_an_export_and_a_restore(tmp_path):
+    queue_count = 48
+    file = str(tmp_path / "jobs.jsonl")
+    with start_server(tmp_path / "data") as server, FarProxy(server.port) as proxy:
+
+        def count_requests(*args):
+            proxy.requests = 0
+            result = sturdis("queues", args[0], f"redis://{LOOPBACK}:{proxy.port}", *args[1:])
+            assert result.returncode == 0, result.stderr
+            return proxy.requests
+
+        for number in range(queue_count):
+            add_queue(server, f"q{number}")
+            server.call("XADD", f"bull:q{number}:events", "*", "event", "drained")
+        assert count_requests("find", "--data", "n=1") < 2 * queue_count
+        assert count_requests("export", "--output", file) < 2 * queue_count
+        server.call("FLUSHALL")
+        assert count_requests("restore", file, "--dry-run", "--no-pause") < 5 * queue_count
+
+
+@pytest.mark.slow
+def test_clean_until_free_plans_nothing_without_maxmemory(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        server.call("CONFIG", "SET", "maxmemory", 0)
+        add_queue(server, "a")
+        add_finished(server, "a", "completed", 2)
+        result = sturdis("queues", "clean", url(server), "--keep", "0s", "--until-free", "--yes")
+        assert server.call("ZCARD", "bull:a:completed") == 1
+    assert "needs maxmemory" in result.stdout
+    assert "will be saved" not in result.stderr
+
+
+@pytest.mark.slow
 def test_replica_is_reported_and_not_changed(tmp_path):
     with master_with_replica(tmp_path) as (master, replica):
         add_queue(master, "mails")

@@ -270,6 +270,10 @@ def clean(
         with search_progress(output, "Looking for old jobs") as on_progress:
             retention = cleaning.Retention(keep, keep_failed)
             plan = cleaning.plan_cleanup(conn, names, retention, progress=on_progress)
+        if until_free and plan.parts and not plan.use.limit:
+            text = f"Nothing to clean on {name}: --until-free needs maxmemory, which is not set."
+            empty_plan = cleaning.CleanPlan(plan.use, (), plan.coverage)
+            return _CleanOutcome(name, empty_plan, text, change_options.dry_run).report(output)
         if change_options.dry_run or not plan.parts:
             text = _format_unapplied_plan(name, plan, retention)
             return _CleanOutcome(name, plan, text, change_options.dry_run).report(output)

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from sturdis.access.bullmq.restore_file import ExportSummary
     from sturdis.model.bullmq.queues import Queue
 
+MAX_GAP_LENGTH = 300
+"""An export's gaps are sentences, but they come from a file that anyone may have edited."""
+
 
 @click.command("restore", cls=TargetCommand)
 @click.option(
@@ -140,11 +143,13 @@ def _require_intact_export(file: Path, export: "ExportSummary", rerun_command: s
             f"cannot read {format_line_numbers(export.damaged)} of {file}, so nothing was restored"
         )
         raise UsageError("usage", what, why="\n".join([*causes, readable]), do=advice)
-    if export.gaps:
+    if gaps := _format_gaps(export):
         what = f"{file} is an incomplete export, so nothing was restored"
-        raise UsageError(
-            "usage", what, why="\n".join([*map(make_printable, export.gaps), readable]), do=advice
-        )
+        raise UsageError("usage", what, why="\n".join([*gaps, readable]), do=advice)
+
+
+def _format_gaps(export: "ExportSummary") -> list[str]:
+    return [make_printable(gap, MAX_GAP_LENGTH) for gap in export.gaps]
 
 
 def _describe_export_origin(export: "ExportSummary") -> "Iterator[str]":
@@ -187,4 +192,4 @@ def _iter_notes(export: "ExportSummary", *, allow_rerun: bool) -> "Iterator[str]
             "The file is truncated: its last job is incomplete. It contains "
             f"{pluralize(export.jobs.total(), 'readable job')}."
         )
-    yield from (f"The export is incomplete: {make_printable(gap)}" for gap in export.gaps)
+    yield from (f"The export is incomplete: {gap}" for gap in _format_gaps(export))

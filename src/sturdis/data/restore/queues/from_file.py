@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import groupby
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.access.redis.interleaving import map_interleaved
 from sturdis.access.redis.masters import Masters
 from sturdis.data.ledger.lines import get_event_ms
 from sturdis.data.ledger.table import TERMINAL_STATES
@@ -28,6 +30,9 @@ from sturdis.model.bullmq.events import TERMINAL_EVENTS
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_int
+
+_CONCURRENT_QUEUES = 16
+"""How many queues' events are read, and held in memory, at once."""
 
 _IS_MISSING = f"verdict IN ('back', 'conflict') AND state NOT IN {TERMINAL_STATES}"
 
@@ -62,11 +67,20 @@ class ExportFileReview:
         Raises:
             TargetError: `target.changed` if jobs have become unsure since the plan.
         """
-        numbers = {number for (number,) in comparison.select_rows("DISTINCT queue", _IS_MISSING)}
-        for number, to in enumerate(comparison.targets.values()):
-            outcome = QueueRestoreOutcome(to.queue, major=to.release)
-            planned = self._outcomes.setdefault(number, outcome)
-            unsure = self._judge_queue(comparison, number, outcome) if number in numbers else ()
+        targets = [*comparison.targets.values()]
+        outcomes = [QueueRestoreOutcome(to.queue, major=to.release) for to in targets]
+        numbers = [number for (number,) in comparison.select_rows("DISTINCT queue", _IS_MISSING)]
+        unsure_by_queue: dict[int, list[int]] = {}
+
+        def judge_queue(number: int) -> None:
+            unsure_by_queue[number] = self._judge_queue(comparison, number, outcomes[number])
+
+        for (conn, db), group in groupby(sorted(numbers), lambda number: targets[number].link):
+            with keyspace.using_database(conn, db):
+                map_interleaved(conn, judge_queue, group, _CONCURRENT_QUEUES)
+        for number, to in enumerate(targets):
+            planned = self._outcomes.setdefault(number, outcomes[number])
+            unsure = unsure_by_queue.get(number, ())
             is_warned = planned.jobs["unknown"] or self._options.pause is not None
             if self._planned is None:
                 self._unsure.update(unsure)
@@ -85,11 +99,10 @@ class ExportFileReview:
         """Exclude the jobs that have ended, and return the offsets of the unsure ones."""
         queue, saved = comparison.queues[number], comparison.saved
         to = comparison.targets[queue]
-        rows = comparison.select_rows(_COLUMNS, f"queue = ? AND {_IS_MISSING}", number)
         # A backup has already weighed the events since its export, and knows more than they show.
         start = saved.last_events.get(queue, "") if saved.is_from_server else ""
-        with keyspace.using_database(to.conn, to.queue.db):
-            changes = _read_changes(to, start, outcome)
+        changes = _read_changes(to, start, outcome)
+        rows = comparison.select_rows(_COLUMNS, f"queue = ? AND {_IS_MISSING}", number)
         # The user has named the file, which says that its jobs were deleted.
         gap = Hole(step=1, until_ms=clock.now_ms(), is_blind=True, wipe="reset")
         holes = [] if outcome.has_all_events else [gap]
