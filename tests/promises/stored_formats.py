@@ -218,7 +218,8 @@ NOT_STORED = {
         cli.queues.job cli.shared.output cli.spec health.verify.checks.lost_node
         health.watch.notify.delivery health.watch.notify.message model.bullmq.connection
         model.render.board model.render.dashboard model.spec.schema model.spec.show
-        model.spec.inline_yaml deploy.apply.comparison.selectors text.redaction""",
+        model.spec.inline_yaml deploy.apply.comparison.selectors text.redaction
+        deploy.gitops.helm.skeleton""",
     "requests to Kubernetes, Redis or a child process": """
         access.kubernetes.api access.kubernetes.credentials access.kubernetes.session
         access.bullmq.restore.destination data.history.replay_rules protect.backup model.pod_caller

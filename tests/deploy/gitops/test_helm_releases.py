@@ -57,11 +57,12 @@ def make_pod(text):
     }
 
 
-def make_service(name, namespace, *, chart="redis", release="queue"):
+def make_service(name, namespace, *, chart="redis", release="queue", label=""):
     """Return the Service of a release in the namespace shop. Format 1 named no chart."""
     annotations = {"meta.helm.sh/release-name": release, "meta.helm.sh/release-namespace": "shop"}
     annotations |= {"sturdis/chart": chart} if chart else {}
-    return make_object("Service", name, namespace, annotations=annotations)
+    labels = {"app.kubernetes.io/name": label or name}
+    return make_object("Service", name, namespace, annotations=annotations, labels=labels)
 
 
 def locate(result):
@@ -106,7 +107,16 @@ def test_name_that_kubernetes_would_reject_is_refused(charts, release):
 
 OLD = make_service("redis", "redis", chart="")
 RENAMED = make_service("jobs", "shop")
+ALIAS = make_service("redis", "redis", chart="", label="shop")
+MOVED = [
+    make_service("jobs", "data"),
+    make_object("ConfigMap", "queue-redis-location", "shop") | {"data": {"namespace": "data"}},
+]
 UPGRADES = {
+    "alias-beside": ([RENAMED, make_service("redis", "shop", chart="")], "", "shop/jobs"),
+    "alias-alone": ([ALIAS], "", "cannot find the Service"),
+    "namespace-forgotten": (MOVED, "", "data/jobs"),
+    "namespace-changed": (MOVED, "fullnameOverride=jobs,namespaceOverride=x", "runs as data/jobs"),
     "old-elsewhere": ([OLD], "", "redis/redis"),
     "old-renamed": ([OLD], "fullnameOverride=jobs", "the release runs as redis/redis"),
     "old-moved": ([OLD], "namespaceOverride=shop", "the release runs as redis/redis"),
@@ -130,6 +140,27 @@ def test_upgrade_keeps_its_place_or_refuses(install, held, values, expected):
     result = install(held, "--is-upgrade", "--set", values, release="queue", namespace="shop")
     assert expected in (result.stderr if result.returncode else locate(result))
     assert bool(result.returncode) == (" " in expected)
+
+
+def test_release_records_a_namespace_other_than_its_own(install):
+    key = ("ConfigMap", "queue-redis-location")
+    assert key not in parse_release(install([], release="queue", namespace="shop"))
+    moved = install([], "--set", "namespaceOverride=data", release="queue", namespace="shop")
+    record = parse_release(moved)[key]
+    assert (record["metadata"]["namespace"], record["data"]) == ("shop", MOVED[1]["data"])
+
+
+def test_upgrade_does_not_get_the_backup_of_another_server(install):
+    result = install([RENAMED], "--is-upgrade", config=ARCHIVED, release="queue", namespace="shop")
+    assert "belongs to the server redis/redis" in result.stderr
+
+
+def test_secret_keeps_its_name_when_the_config_stops_naming_it(tmp_path):
+    for config in (DEFAULT, "", "annotations: {team: mail}"):
+        folder = render_chart(f"environments: {{}}\n{config}", tmp_path)
+        text = helm("template", "app", folder).stdout
+        assert "redis-passwords" in text
+        assert "app-redis-passwords" not in text
 
 
 def test_reinstall_does_not_silently_leave_a_volume_behind(install):
@@ -182,9 +213,12 @@ def test_renders_without_a_cluster_are_equal_and_need_a_secret(charts):
 
 
 SERVING = make_stateful_set(DEFAULT) | {"status": {"readyReplicas": 1}}
+RUNNING = make_pod(DEFAULT) | {"status": {"phase": "Running"}}
 PASSWORDS = {
     "same": ("", "", [make_stateful_set(DEFAULT)], ""),
     "secret-deleted": ("", "", [SERVING], "of the running server is missing"),
+    "deleted-unready": ("", "", [RUNNING], "of the running server is missing"),
+    "waiting-for-secret": ("", "", [RUNNING | {"status": {"phase": "Pending"}}], ""),
     "closed": ("", "", [make_stateful_set(CLOSED)], "access.passwordSecret=auth"),
     "closed-given": ("", "access.passwordSecret=auth", [make_stateful_set(CLOSED)], ""),
     "closed-meant": (OPEN, "", [make_stateful_set(CLOSED)], ""),

@@ -307,7 +307,7 @@ def test_values_file_documents_every_value_and_works_uncommented(charts):
     shown = yaml.safe_load(settings)
     assert shown["pod"].keys() >= {"labels", "annotations"}
     assert "# Memory limit for the container" in settings
-    del shown["access"]["passwordSecret"]
+    assert "# passwordSecret: NAME" in settings
     assert parse_release(template(charts("sentinel"), shown)) == render_manifests(
         SPECS["sentinel"], {}
     )

@@ -197,6 +197,7 @@ def test_warns_if_a_chart_and_a_tree_cannot_share_their_data(home, first, second
     assert result.returncode == 0
     pattern = r"if this replaces .*(redis/redis changes to|cannot read)"
     assert set(re.findall(pattern, result.stderr)) == set(expected)
+    assert "with other names starts on an empty volume" in " ".join(result.stderr.split())
 
 
 @pytest.mark.slow

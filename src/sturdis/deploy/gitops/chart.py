@@ -7,7 +7,7 @@ docs/decisions/kubernetes.md#helm-chart.
 import hashlib
 import pkgutil
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -47,6 +47,7 @@ HANDWRITTEN_TEMPLATES = {
     "_rules.tpl": "rules.tpl",
     "_units.tpl": "units.tpl",
     "_values.tpl": "values.tpl",
+    "location.yaml": "location.tpl",
     "secret.yaml": "secret.tpl",
     "NOTES.txt": "notes.tpl",
 }
@@ -104,13 +105,16 @@ def get_environment_specs(file: SpecFile) -> dict[str, Spec]:
     return specs or {BASE_ENVIRONMENT: file.base.spec}
 
 
-def render_chart(file: SpecFile, configured: SpecFile, *, pins_names: bool = False) -> FileTree:
+def render_chart(
+    file: SpecFile, configured: SpecFile, *, pins_names: bool, named_secrets: Collection[str]
+) -> FileTree:
     """Return the chart's files, sorted by path.
 
     Args:
         file: The config, with the password Secrets that `render` has chosen.
         configured: The config as it was written.
         pins_names: Whether every release gets the config's name and namespace by default.
+        named_secrets: The Secrets whose names did not follow the release's in the previous chart.
     """
     spec = file.base.spec
     deployments = {
@@ -123,7 +127,7 @@ def render_chart(file: SpecFile, configured: SpecFile, *, pins_names: bool = Fal
             "shape": shapes[name],
             "options": f" --env {name}" if file.environments else "",
             "differences": overrides.diff_settings(configured.base.spec, written),
-            **_describe_environment(written, deployments[name]),
+            **_describe_environment(written, deployments[name], named_secrets),
         }
         for name, written in get_environment_specs(configured).items()
     }
@@ -174,18 +178,21 @@ def _load_template(name: str) -> str:
     return (pkgutil.get_data("sturdis.deploy.gitops.helm", name) or b"").decode()
 
 
-def _describe_environment(configured: Spec, spec: Spec) -> dict[str, Any]:
+def _describe_environment(
+    configured: Spec, spec: Spec, named_secrets: Collection[str]
+) -> dict[str, Any]:
     """Return what the templates, and the next `render`, need to know about an environment."""
     defaults = values.get_defaults(spec)
     is_access_configured = bool(
         configured.access.password_secret or not spec.access.password_secret
     )
-    if not is_access_configured and spec.access.password_secret == metadata.secret_name(spec):
+    secret = spec.access.password_secret
+    if (
+        not is_access_configured
+        and secret == metadata.secret_name(spec)
+        and secret not in named_secrets
+    ):
         defaults["access.passwordSecret"] = None  # it follows the release's name
-    exclusive = {
-        "archive.store": spec.archive.store,
-        "storage.existingClaim": spec.storage.existing_claim,
-    }
     needs_sentinel = metadata.is_replicated(spec) and not metadata.has_proxy(spec)
     return {
         "name": spec.name,
@@ -193,7 +200,7 @@ def _describe_environment(configured: Spec, spec: Spec) -> dict[str, Any]:
         "longestName": rules.get_max_name_length(spec),
         "claim": metadata.claim_name(spec),
         "hasExistingClaim": bool(spec.storage.existing_claim),
-        "exclusive": next((key for key, value in exclusive.items() if value), ""),
+        "exclusive": find_exclusive_setting(spec),
         "isOpen": spec.access.password_secret is None,
         "isAccessConfigured": is_access_configured,
         "needsSentinel": needs_sentinel,
@@ -206,6 +213,13 @@ def _describe_environment(configured: Spec, spec: Spec) -> dict[str, Any]:
         "defaults": defaults,
         "unused": dict(_iter_unused_values(spec)),
     }
+
+
+def find_exclusive_setting(spec: Spec) -> str:
+    """Return the key of a setting that no two servers can share, or an empty string."""
+    if spec.archive.store:
+        return "archive.store"
+    return "storage.existingClaim" if spec.storage.existing_claim else ""
 
 
 def _iter_unused_values(spec: Spec) -> Iterator[tuple[str, str]]:

@@ -60,7 +60,8 @@ def check_environments(
             else None
         )
         if before and after:
-            if is_chart and not previous_render.has_pinned_names(name, rendered):
+            is_pinned = previous_render.has_pinned_names(name, rendered)
+            if is_chart and not (is_pinned or chart.find_exclusive_setting(spec)):
                 before = replace(before, location=after.location)  # the release decides it
             plan = _check_data_safety(plan, label, before, after)
             if is_chart or old != new:  # `tree.plan_changes` already checked the overlay images
@@ -81,6 +82,18 @@ def check_other_form(
     These are only warnings, because the two can also be separate deployments.
     """
     compared = replace(plan, problems=())
+    base = file.base.spec
+    advice = []
+    if found and plan.sums_path == chart.checksum_file_path(file):
+        advice.append(
+            f"if this replaces {folder}, a release with other names starts on an empty volume\n"
+            f"set the values fullnameOverride={base.name} and namespaceOverride={base.namespace}",
+        )
+    elif found and not previous_render.has_pinned_names(base.name, found):
+        advice.append(
+            f"if this replaces {folder}, a server with other names starts on an empty volume\n"
+            "set name and namespace in sturdis.yaml to where the release runs",
+        )
     for environment, spec in chart.get_environment_specs(file).items():
         old = previous_render.load_stateful_set(file.base.spec.name, environment, found)
         before = _summarize_stateful_set(old)
@@ -89,7 +102,7 @@ def check_other_form(
             compared = _check_data_safety(compared, environment, before, after)
             compared = check_image_change(compared, before.image, after.image, f"{environment}: ")
     warnings = (f"if this replaces {folder}, then in {problem}" for problem in compared.problems)
-    return replace(plan, warnings=(*plan.warnings, *warnings))
+    return replace(plan, warnings=(*plan.warnings, *advice, *warnings))
 
 
 def check_image_change(plan: RenderPlan, old: str, new: str, prefix: str = "") -> RenderPlan:

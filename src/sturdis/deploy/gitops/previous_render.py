@@ -101,6 +101,14 @@ def has_pinned_names(name: str, files: Mapping[str, str]) -> bool:
     return any(path.startswith(f"{root}/environments/") for path in files)
 
 
+def list_named_secrets(name: str, files: Mapping[str, str]) -> set[str]:
+    """Return the Secrets that a chart uses whatever the release's name is."""
+    with suppress(*PARSE_ERRORS):
+        environments = _load_chart_environments(name, files).values()
+        return {entry["defaults"]["access.passwordSecret"] for entry in environments} - {None}
+    return set()
+
+
 def get_selected_environment(name: str, files: Mapping[str, str]) -> str | None:
     """Return the environment selected in values.yaml or the Application, if any."""
     try:

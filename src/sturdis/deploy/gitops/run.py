@@ -87,7 +87,10 @@ def render(
     if helm:
         previous = _read_chart_records(folder, file.base.spec.name)
         pins_names = previous_render.has_pinned_names(file.base.spec.name, previous)
-        rendered = chart.render_chart(file, configured, pins_names=pins_names)
+        secrets = previous_render.list_named_secrets(file.base.spec.name, previous)
+        rendered = chart.render_chart(
+            file, configured, pins_names=pins_names, named_secrets=secrets
+        )
         secret_advice = [chart.SECRET_ADVICE for _advice in secret_advice]
     else:
         rendered = tree.render_tree(file, source)

@@ -62,7 +62,7 @@ class GitOps(Section, frozen=True):
             pattern=VISIBLE_ASCII_PATTERN,
             max_length=256,
             description="Branch, tag or commit that Argo CD tracks. Default main, or HEAD if the "
-            " repository has no such branch.",
+            "repository has no such branch.",
         ),
     ] = "main"
     project: Annotated[

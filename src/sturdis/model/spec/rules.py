@@ -4,6 +4,7 @@ Each rule validates one fully resolved deployment. model/spec/file applies the r
 every environment, and adds line numbers.
 """
 
+import re
 from collections.abc import Collection, Iterator
 from operator import attrgetter
 
@@ -257,6 +258,8 @@ def _check_access(spec: Spec) -> Iterator[RuleViolation]:
     if spec.pod.service_name == spec.name and not has_one_address:
         what = "cannot be the deployment's name, because that Service no longer selects the server"
         yield RuleViolation(("pod", "serviceName"), what, (("topology",), ("proxy", "everyNode")))
+    if re.fullmatch(rf"{spec.name}-(\d|archive|board)", spec.pod.service_name or ""):
+        yield RuleViolation(("pod", "serviceName"), "Sturdis uses that name for another Service")
     if spec.monitoring.exporter.port_name in ("redis", "redis-tls", "sentinel", "restore"):
         what = "another port of the pod has that name"
         yield RuleViolation(("monitoring", "exporter", "portName"), what)

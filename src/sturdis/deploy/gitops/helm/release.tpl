@@ -6,14 +6,20 @@ Charts before format 2 did not annotate it, and always used the name and namespa
 */ -}}
 {{- define "sturdis.findRelease" -}}
   {{- $namespaces := list .Release.Namespace .Values.namespaceOverride -}}
-  {{- if .Release.IsUpgrade -}}{{- $namespaces = append $namespaces .deployment.namespace -}}{{- end -}}
+  {{- $_ := set . "locationName" (printf "%s-%s-location" .Release.Name .Chart.Name | lower | replace "_" "-") -}}
+  {{- if .Release.IsUpgrade -}}
+    {{- $recorded := lookup "v1" "ConfigMap" .Release.Namespace .locationName | dig "data" "namespace" "" -}}
+    {{- $namespaces = concat (list $recorded) $namespaces (list .deployment.namespace) -}}
+  {{- end -}}
   {{- range $namespaces | compact | uniq -}}
     {{- if not $.live -}}
       {{- $services := lookup "v1" "Service" . "" -}}
       {{- $_ := set $ "hasCluster" (not (empty $services)) -}}
       {{- range $services.items -}}
         {{- $own := .metadata.annotations | default dict -}}
-        {{- $chart := dig $.constants.chartAnnotation (ternary $.Chart.Name "" (eq .metadata.name $.deployment.name)) $own -}}
+        {{- $label := .metadata.labels | default dict | dig "app.kubernetes.io/name" "" -}}
+        {{- $isFormat1 := and (not $.live) (eq .metadata.name $.deployment.name) (eq .metadata.namespace $.deployment.namespace) (hasPrefix .metadata.name $label) -}}
+        {{- $chart := dig $.constants.chartAnnotation (ternary $.Chart.Name "" $isFormat1) $own -}}
         {{- $owner := printf "%s/%s" (get $own $.constants.releaseNamespace) (get $own $.constants.releaseName) -}}
         {{- if and (eq $chart $.Chart.Name) (eq $owner (printf "%s/%s" $.Release.Namespace $.Release.Name)) -}}
           {{- $_ := set $ "live" .metadata -}}
@@ -48,14 +54,14 @@ Charts before format 2 did not annotate it, and always used the name and namespa
 {{- /* Refuses a new place that may leave the jobs behind, or share them with another server. */ -}}
 {{- define "sturdis.checkPlace" -}}
   {{- $d := .deployment -}}
-  {{- if not (or .live (and .Values.fullnameOverride .Values.namespaceOverride)) -}}
+  {{- if not (and .Values.fullnameOverride .Values.namespaceOverride) -}}
     {{- $place := printf "%s/%s" .namespace .name -}}
     {{- $keep := printf "--set fullnameOverride=%s,namespaceOverride=%s" $d.name $d.namespace -}}
     {{- $confirm := printf "--set fullnameOverride=%s,namespaceOverride=%s" .name .namespace -}}
     {{- if and $d.exclusive (ne $place (printf "%s/%s" $d.namespace $d.name)) -}}
       {{- fail (printf "%s in sturdis.yaml belongs to the server %s/%s, but this release would be %s. To install that server, use %s. If no other server uses it, use %s" $d.exclusive $d.namespace $d.name $place $keep $confirm) -}}
     {{- end -}}
-    {{- if and .hasCluster (not (lookup "v1" "PersistentVolumeClaim" .namespace .fields.claim)) -}}
+    {{- if and .hasCluster (not .live) (not (lookup "v1" "PersistentVolumeClaim" .namespace .fields.claim)) -}}
       {{- if and .Release.IsUpgrade .Chart.IsRoot -}}
         {{- fail (printf "cannot find the Service or the volume of this release. Set fullnameOverride and namespaceOverride to where it runs. To start on an empty volume, use %s" $confirm) -}}
       {{- else if and (eq .namespace $d.namespace) (lookup "v1" "PersistentVolumeClaim" .namespace $d.claim) (not (lookup "v1" "Service" .namespace $d.name)) -}}
@@ -69,7 +75,9 @@ Charts before format 2 did not annotate it, and always used the name and namespa
 {{- define "sturdis.findSecret" -}}
   {{- $secret := .fields.passwordSecret -}}
   {{- if and .hasCluster .fields.ownsSecret (not (lookup "v1" "Secret" .namespace $secret)) -}}
-    {{- if dig "status" "readyReplicas" 0 (lookup "apps/v1" "StatefulSet" .namespace .name) -}}
+    {{- /* A pod that waits for the Secret is Pending. */ -}}
+    {{- $phase := lookup "v1" "Pod" .namespace (print .name "-0") | dig "status" "phase" "" -}}
+    {{- if or (eq $phase "Running") (lookup "apps/v1" "StatefulSet" .namespace .name | dig "status" "readyReplicas" 0) -}}
       {{- fail (printf "the Secret %s of the running server is missing, and new passwords would lock out its clients. Create it again with the old passwords (see docs/helm.md#passwords)" $secret) -}}
     {{- end -}}
     {{- $_ := set . "isSecretMissing" true -}}

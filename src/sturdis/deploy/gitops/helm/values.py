@@ -92,7 +92,10 @@ def _iter_documented_lines(section: Mapping[str, Any], schema: Schema) -> Iterat
             yield from (f"  {line}" for line in _iter_documented_lines(value, entry))
         else:
             yield from (f"# {line}" for line in textwrap.wrap(entry["description"], COMMENT_WIDTH))
-            yield from yamltext.dump_document({name: value}).splitlines()
+            if value is None and entry.get("type") == "string":
+                yield f"# {name}: NAME"  # it has no default, and the schema rejects null
+            else:
+                yield from yamltext.dump_document({name: value}).splitlines()
 
 
 def build_schema() -> Schema:
