@@ -139,7 +139,8 @@ def read_records(path):
     return [*map(json.loads, text.splitlines() if path.suffix == ".jsonl" else [text])]
 
 
-def render_over(stored, *options, spec="spec.yaml"):
+def render_over(stored, *options, spec="spec.yaml", migrated=()):
+    """Render again. Only the files whose paths start with one of `migrated` may be removed."""
     command = ("render", "--spec", spec, *options)
     if not any(
         "secretKeyRef" in file.read_text() for file in stored.folder.glob(f"{options[1]}/**/*.yaml")
@@ -152,7 +153,9 @@ def render_over(stored, *options, spec="spec.yaml"):
     changes = stored.json(*command)["changes"]
     stored.hold(f"{change['path']} counts as edited" for change in changes if change["edited"])
     stored.hold(
-        f"{change['path']} is removed" for change in changes if change["change"] == "removed"
+        f"{change['path']} is removed"
+        for change in changes
+        if change["change"] == "removed" and not change["path"].startswith(migrated)
     )
     stored.run(*command, "--check")
 

@@ -6,8 +6,12 @@ import socket
 import msgspec
 import pytest
 import redis
+import yaml
 
 from sturdis.data.migrate.plan import MigrationMarker
+from sturdis.model.manifests import get_ref
+from sturdis.model.render import objects
+from sturdis.model.spec import Spec, overrides
 from tests.promises import compose, frozen, jobs, releases, samples
 from tests.promises.build import EMBEDDED
 from tests.promises.stored import filter_job_keys, find_differences, for_releases_with, render_over
@@ -216,7 +220,22 @@ def test_old_tree_can_be_rendered_again(stored):
 
 @for_releases_with("chart")
 def test_old_helm_chart_can_be_rendered_again(stored):
-    render_over(stored, "-o", "chart", "--helm")
+    chart = stored.folder / "chart/charts/jobs"
+    before = {
+        path.stem: {get_ref(manifest) for manifest in yaml.safe_load_all(path.read_text())}
+        for path in chart.glob("environments/*.yaml")
+    }
+    # Format 2 has one template per object, in place of each environment's copy of all of them.
+    copies = ("environments/", "templates/_objects-", "templates/objects.yaml")
+    render_over(
+        stored, "-o", "chart", "--helm", migrated=tuple(f"charts/jobs/{name}" for name in copies)
+    )
+    environments = yaml.safe_load((chart / "deployments.yaml").read_text())["environments"]
+    assert before.keys() == environments.keys()
+    for name, refs in before.items():
+        spec = overrides.apply_overrides(Spec(), environments[name]["config"])
+        after = set(map(get_ref, objects.deployment(spec).values()))
+        stored.hold(f"{ref} of {name} is removed" for ref in refs - after)
 
 
 @for_releases_with("customized-tree")

@@ -62,7 +62,7 @@ def test_open_output_has_no_secret_and_no_warning(tmp_path, helm):
 def test_keeps_the_previous_secret_also_in_a_new_environment(tmp_path, was_helm, helm):
     render(tmp_path, CLOSED, helm=was_helm)
     plan = render(tmp_path, {"environments": {"prod": {}, "test": {}}}, helm=helm)
-    assert plan.warnings == ()
+    assert ["with other names" in text for text in plan.warnings] == [True] * (was_helm != helm)
     assert find_secrets(tmp_path, helm=helm) == {"auth"}
 
 

@@ -445,7 +445,7 @@ def _get_stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
 def _find_release_name(cluster: Cluster, spec: Spec) -> str:
     """Return the name that Helm has given the config's deployment, or an empty string."""
     names: list[str] = []
-    with suppress_codes("cluster.forbidden"):
+    with suppress_codes("cluster.forbidden", "cluster.not_found"):
         names = helm.list_release_names(spec.name, cluster.list(SERVICE, spec.namespace))
     if spec.name in names:  # only its StatefulSet is missing
         return ""
