@@ -348,24 +348,42 @@ def test_restored_held_job_takes_its_id_from_a_completed_job(database):
     assert dict(states) == {b"9": "completed", b"4": "active"}
 
 
+@pytest.mark.parametrize("held_id", ["2", "2-4"], ids=["same-id", "renamed"])
 @pytest.mark.parametrize("is_held_first", [True, False])
-def test_held_job_that_runs_between_two_batches_of_a_restore_is_not_lost(database, is_held_first):
+def test_held_job_that_runs_between_two_batches_of_a_restore_is_not_lost(
+    database, is_held_first, held_id
+):
     queue = Simulation(database)
     held = ["sync", "-1", "jid", "2", "name", "job"]
     fields = queue.ledger.build_line_fields(queue.queue) | {"deduplication": held}
     saved = {"timestamp": "4", "deid": "sync"}
     owner = JobLine(id="1", state="active", place="", fields=saved, major=5, **fields)
     queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, owner), has_hash=False)
-    jobs = [RestoredJob(b"1", b"4", "failed"), RestoredJob(b"2", b"4", "wait")]
+    jobs = [RestoredJob(b"1", b"4", "failed"), RestoredJob(held_id.encode(), b"4", "wait")]
     for time_ms, job in enumerate(reversed(jobs) if is_held_first else jobs, start=10):
         restore = Restore(time_ms=time_ms, jobs=[job], losses=[1], knows_ids=True)
         enter_restore(queue.ledger, queue.queue, restore)
-        if job.id == b"2":
-            queue.report("2", "active")
-    queue.report("2", "completed")
+        if job.state == "wait":
+            queue.report(held_id, "active")
+    queue.report(held_id, "completed")
 
     states = queue.ledger.select(queue.queue, "id, state", "1 ORDER BY id")
     assert states.fetchall() == [(b"1", "failed"), (b"2", "completed")]
+
+
+def test_renamed_held_job_leaves_its_former_id_to_the_job_that_has_it(database):
+    queue = Simulation(database)
+    held = ["sync", "-1", "jid", "2", "name", "job"]
+    fields = queue.ledger.build_line_fields(queue.queue) | {"deduplication": held}
+    owner = JobLine(id="1", state="active", place="", fields={"timestamp": "4"}, major=5, **fields)
+    queue.ledger.add_lost_job(queue.queue, table.LostLine(1, 0, owner), has_hash=False)
+    queue.report("2", "waiting", fields={"timestamp": "9"}, place="")
+    jobs = [RestoredJob(b"1", b"4", "failed"), RestoredJob(b"2-4", b"4", "wait")]
+    restore = Restore(time_ms=10, jobs=jobs, losses=[1], knows_ids=True)
+    enter_restore(queue.ledger, queue.queue, restore)
+
+    holders = queue.ledger.select(queue.queue, "timestamp", "id = ? AND holds_id", b"2")
+    assert holders.fetchall() == [(b"9",)]
 
 
 def test_event_after_the_census_does_not_reopen_a_completed_job(database):

@@ -17,7 +17,7 @@ from sturdis.data.ledger.table import (
     build_id_condition,
 )
 from sturdis.model.bullmq.events import event_sort_key
-from sturdis.model.bullmq.identity import list_job_ids
+from sturdis.model.bullmq.identity import get_original_id, list_job_ids
 from sturdis.model.bullmq.text import to_bytes
 
 _SIGHTING_SQL = "seen = ?1, restored = ?1, restored_ms = ?2, unseen_until_ms = ?3, event = ?4"
@@ -96,7 +96,7 @@ def enter_restore(ledger: Ledger, queue: QueueHistory, restore: Restore) -> set[
         jobs = [RestoredJob(*job) for job in known if restore.may_include(*job)]
     rows = [row for job in jobs if (row := _enter_job(ledger, queue, restore, job, step))]
     if len(rows) < len(jobs):  # a held job can be written, and run, before the job that held it
-        listed = {job[:2] for job in jobs}
+        listed = {(get_original_id(*job[:2]), job.timestamp) for job in jobs}
         for held in _list_held_jobs(ledger, queue, restore.time_ms):
             if _identify(held) in listed:
                 _enter_held_job(ledger, queue, restore, held, step)
@@ -194,9 +194,13 @@ def _enter_held_job(
     job, timestamp = _identify(held)
     if ledger.has(queue, "id = ? AND timestamp = ?", job, timestamp):
         return
-    ledger.update(queue, "holds_id = 0", "id = ? AND (state = 'completed' OR is_removed)", job)
-    values = (step, restore.time_ms, restore.unseen_until_ms, restore.event)
-    ledger.update(queue, _SIGHTING_SQL, "serial = ?5", *values, ledger.add_job(queue, held))
+    _original_id, new_id = list_job_ids(job, timestamp)
+    holds_id = all(written.id != new_id for written in restore.jobs)
+    if holds_id:
+        ledger.update(queue, "holds_id = 0", "id = ? AND (state = 'completed' OR is_removed)", job)
+    values = (step, restore.time_ms, restore.unseen_until_ms, restore.event, holds_id)
+    serial = ledger.add_job(queue, held)
+    ledger.update(queue, f"{_SIGHTING_SQL}, holds_id = ?5", "serial = ?6", *values, serial)
 
 
 def _was_expected(row: _Row) -> bool:

@@ -12,6 +12,9 @@ from sturdis.data.ledger.queues import KeyClaim, QueueHistory
 from sturdis.data.ledger.table import IS_UNFINISHED, TERMINAL_STATES, Ledger
 from sturdis.model.bullmq.text import to_bytes, to_text
 
+_EXPIRY_JITTER_MS = 250
+"""How much two reads of one expiry can differ, since it is derived from the time left."""
+
 _IS_MISSING = (
     "deduplication NOT NULL AND presence != 'present' AND NOT is_removed"
     f" AND state NOT IN {TERMINAL_STATES}"
@@ -37,15 +40,33 @@ def record_claims(ledger: Ledger, queue: QueueHistory, block: KeyChanges) -> Non
     """Record the deduplication keys that have changed just after an unread job was added."""
     if block.time_ms - queue.unread_ms > MAX_DELETION_LAG_MS:
         return
-    for name, (owner, _expires) in block.keys.items():
-        if any(owner in jobs for jobs in queue.unread_jobs):
-            queue.claims[name] = KeyClaim(ledger.advance(), queue.unread_ms, owner)
-            queue.key_changes[name] = ledger.step
+    for name, (owner, expires_ms) in block.keys.items():
+        if not any(owner in jobs for jobs in queue.unread_jobs):
+            continue
+        is_left_over = _is_left_over(ledger, queue, name, owner, expires_ms)
+        if expires_ms or not is_left_over:  # an expiry can be the same by chance
+            queue.key_changes[name] = ledger.advance()
+        if not is_left_over:
+            queue.claims[name] = KeyClaim(ledger.step, queue.unread_ms, owner)
     deleted_jobs = {*map(to_bytes, (*block.removed, *block.deleted))} if block.released else set()
     for name in block.released:
         owners = ledger.select(queue, "id", "deduplication = ?", to_bytes(name))
         if deleted_jobs.isdisjoint(job for (job,) in owners):
             queue.key_changes[name] = ledger.advance()
+
+
+def _is_left_over(
+    ledger: Ledger, queue: QueueHistory, name: str, owner: str, expires_ms: int | None
+) -> bool:
+    """Return whether a key is as an older job has set it, before another job took its ID."""
+    condition = "deduplication = ? AND id = ?"
+    rows = ledger.select(queue, "serial", condition, to_bytes(name), to_bytes(owner)).fetchall()
+    jobs = filter(None, (lines.get_job(ledger, queue, serial) for (serial,) in rows))
+    return any(
+        abs(int(job.deduplication[1]) - (expires_ms or -1)) <= _EXPIRY_JITTER_MS
+        for job in jobs
+        if job.deduplication
+    )
 
 
 def is_replaced(

@@ -595,6 +595,22 @@ def test_notices_a_successor_that_ends_before_the_loss_is_read(site, deletion, k
 
 
 @slow
+def test_key_of_an_overwritten_job_is_not_taken_for_a_successor(site):
+    env, app, read_lock = site
+    app(add(1, "{ deduplication: { id: 'once' } }") + add(2))
+    with env.journaled.running():
+        evict_keys(env.server, "bull:mails:wait", "bull:mails:id")
+        env.journaled.next(JobsLostNotice)
+        with read_lock:
+            app(add(1, "{ deduplication: { id: 'other' }, removeOnComplete: true }"))
+            app(build_finish_script("mails", 1))
+        env.journaled.await_change("1", "completed")
+        wait_until(lambda: any("once" in b.keys for b in env.journaled.blocks()), "the key is read")
+        restore(env)
+    assert list_numbers(env) == [1, 2, 3]
+
+
+@slow
 def test_pauses_for_a_debounced_job_of_an_acknowledged_loss(env, app):
     app(add(1, DEBOUNCED) + add(1, LATER))
     with env.journaled.running():
