@@ -157,8 +157,7 @@ def _iter_child_results(
     ledger: Ledger, queue: QueueHistory, parent: JobLine
 ) -> Iterator[rules.ChildCompletion]:
     """Yield each child that completed after the parent was read."""
-    # A child that is only presumed to have run is not restored, so its parent must not wait for it.
-    columns = "'completed' IN (state, doubted_end), changed, detail, event, line"
+    columns = "state = 'completed', changed, detail, event, line"
     for child in parent.dependencies:
         for other, job in _locate_child(ledger, queue, child):
             rows = ledger.select(other, columns, "id = ? ORDER BY serial", job).fetchall()

@@ -37,7 +37,7 @@ CREATE TABLE jobs (
     loss, number, is_lost DEFAULT 0, was_unsure DEFAULT 0,
     restored_ms DEFAULT 0, restored DEFAULT 0, seen_before_restore,
     deduplication, is_released DEFAULT 0, started DEFAULT 0, deleted DEFAULT 0, deleted_ms,
-    cause, deleted_state, is_dataless DEFAULT 0, doubted_end
+    cause, deleted_state, is_dataless DEFAULT 0
 );
 CREATE INDEX ids ON jobs (queue, id);
 CREATE INDEX schedulers ON jobs (queue, scheduler) WHERE scheduler IS NOT NULL;
@@ -67,7 +67,6 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 - `cause`: the kind of that deletion, if it was deliberate.
 - `deleted_state`: its state at that deletion. If it turns out to have had another, `cause` is void.
 - `is_dataless`: nothing can have brought the hash back since, so a run of its ID has no data.
-- `doubted_end`: the state in which it has ended, if that run may have had no data.
 
 `before_holes` holds a job's state before its first change after a hole, at `next_step`.
 `children` holds the status changes of individual children since their parent was last read in full.

@@ -195,16 +195,3 @@ def test_releases_a_parent_whose_last_child_failed_without_an_outcome(backup_env
         )
     backup_env.restore_losses()
     assert backup_env.unfinished("reports") == 1
-
-
-@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
-def test_parent_does_not_wait_for_a_child_that_is_presumed_to_have_run(backup_env):
-    add_flow(backup_env)
-    with backup_env.backed_up():
-        evict_keys(backup_env.server, CHILDREN)
-        finish_children(backup_env)
-        backup_env.catch_up()
-        evict_keys(backup_env.server, "bull:parts:events")
-        backup_env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
-    backup_env.restore_losses()
-    assert_parent_is_ready(backup_env)

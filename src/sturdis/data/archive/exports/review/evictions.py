@@ -118,7 +118,7 @@ def _doubt_end(ledger: Ledger, queue: QueueHistory, serial: int) -> None:
         queue.evicted.add(serial)
         return
     # It was gone before any later deletion, which therefore says nothing about it.
-    assignments = "doubted_end = state, state = 'waiting', seen = ?, unseen_until_ms = ?"
+    assignments = "state = 'waiting', seen = ?, unseen_until_ms = ?"
     values = (ledger.advance(), clock.now_ms(), serial)
     ledger.update(queue, assignments, "serial = ? AND state != 'active'", *values)
 
