@@ -50,7 +50,9 @@ def run(*args: str) -> bool:
 
 def _parse_options(args: tuple[str, ...]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="bench takeover", description=__doc__)
-    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS, help="default: 0 to 11")
+    parser.add_argument(
+        "--seeds", type=int, nargs="+", default=SEEDS, help="default: 0 to 11, and 23"
+    )
     parser.add_argument("--parallel", type=int, default=4, help="takeovers at a time (default: 4)")
     parser.add_argument("--list", action="store_true", help="only describe the deployments")
     return parser.parse_args(args)

@@ -7,9 +7,11 @@ from dataclasses import dataclass, replace
 from tests.cluster.handwritten import HandwrittenDeployment, build_object
 from tests.cluster.machine import argocd
 
-SEEDS = range(12)
+DECK_SIZE = 12
+SEEDS = (*range(DECK_SIZE), 23)
+"""The first dozen lacks an Application of its own with another project and branch."""
 HELM_POSITIONS = (1, 3, 4)
-"""The seeds of each dozen that are Helm releases. The others still cover all risks of Argo CD."""
+"""The seeds of each dozen that are Helm releases."""
 PREFIX = "prod-"
 RELEASE_LABELS = {"release": "kube-prometheus-stack"}
 DESTINATIONS = {"server": "https://kubernetes.default.svc", "name": "in-cluster"}

@@ -138,6 +138,8 @@ def test_adoption_resumes_after_any_step(applying):
 def test_headless_service_gets_a_cluster_ip(applying):
     deploy_manually(applying, clusterIP="None")
     grow(applying)
+    assert "redis-0.redis would stop resolving" in applying.refused("--adopt")["why"]
+    applying.spec(storage={"size": "2Gi"}, takeover={"accept": ["pod/dnsName"]})
     assert get_changes(applying.apply("--adopt"))["service/redis"] == "re-create"
     assert applying.get("service", "redis")["spec"]["clusterIP"] != "None"
 
@@ -166,6 +168,7 @@ def test_apply_waits_while_service_has_no_endpoint(applying):
 @pytest.mark.thorough
 def test_ctrl_c_shows_step_and_how_to_resume(applying):
     deploy_manually(applying, size="2Gi", clusterIP="None")
+    applying.spec(storage={"size": "2Gi"}, takeover={"accept": ["pod/dnsName"]})
     finalizers = json.dumps({"metadata": {"finalizers": ["example.com/kept"]}})
     applying.kubectl("patch", "service", "redis", f"--patch={finalizers}")
 
