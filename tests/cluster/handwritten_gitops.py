@@ -19,8 +19,8 @@ DESTINATIONS = {"server": "https://kubernetes.default.svc", "name": "in-cluster"
 
 def deal(seed, dimension, values=(False, True)):
     """Choose a value at random, so that each dozen of seeds has all values equally often."""
-    dozen, position = divmod(seed, len(SEEDS))
-    deck = list(values) * (len(SEEDS) // len(values))
+    dozen, position = divmod(seed, DECK_SIZE)
+    deck = list(values) * (DECK_SIZE // len(values))
     random.Random(f"{dimension} {dozen}").shuffle(deck)  # noqa: S311
     return deck[position]
 
@@ -52,7 +52,7 @@ class GitOpsDeployment:
     @classmethod
     def generate(cls, seed):
         server = HandwrittenDeployment.generated(random.Random(seed))  # noqa: S311
-        is_helm = seed % len(SEEDS) in HELM_POSITIONS
+        is_helm = seed % DECK_SIZE in HELM_POSITIONS
         is_shared = deal(seed, "shared", (False, False, True)) and not is_helm
         has_prefix = deal(seed, "prefix", (False, False, True)) and not is_helm
         # All Applications share one namespace.
