@@ -44,6 +44,7 @@ def check_environments(
     """Add problems and warnings to the plan by comparing each environment with its old files."""
     name = file.base.spec.name
     is_chart = plan.sums_path == chart.checksum_file_path(file)
+    follows_release = is_chart and not previous_render.has_pinned_names(name, rendered)
     for succession in previous_render.iter_successions(file, found, rendered):
         old, new, spec = succession
         label = succession.label
@@ -60,8 +61,7 @@ def check_environments(
             else None
         )
         if before and after:
-            is_pinned = previous_render.has_pinned_names(name, rendered)
-            if is_chart and not (is_pinned or chart.find_exclusive_setting(spec)):
+            if follows_release and not chart.find_exclusive_setting(spec):
                 before = replace(before, location=after.location)  # the release decides it
             plan = _check_data_safety(plan, label, before, after)
             if is_chart or old != new:  # `tree.plan_changes` already checked the overlay images
