@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from sturdis.access.local import binaries
+from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.run import ExportStoredNotice, JobsLostNotice
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import unavailable_error
@@ -188,6 +189,31 @@ def test_does_not_restore_jobs_that_were_removed_from_a_busy_bull_queue(env, app
     assert "cancelled" not in restore(env)
     assert list_numbers(env) == [*range(1, 20, 2)]
     assert not env.server.call("EXISTS", "bull:mails:meta-paused")
+
+
+class CrashingStore(FolderStore):
+    """Restarts the server during the upload of the first export."""
+
+    def __init__(self, env):
+        super().__init__(env.address)
+        self._env = env
+        self._has_crashed = False
+
+    def upload(self, name, chunks):
+        if name.startswith("exports/") and not self._has_crashed:
+            self._has_crashed = True
+            self._env.restart(self._env.save())
+            self._env.plant("mails", 1)
+            self._env.journaled.await_change("2")
+        super().upload(name, chunks)
+
+
+@slow
+def test_export_counts_as_tracked_if_the_server_crashes_before_it_is_stored(env):
+    env.plant("mails", 1)
+    with env.journaled.running(CrashingStore(env)):
+        first = storage.read_record(env.store, storage.list_objects(env.store).times[0])
+    assert first.tracking
 
 
 class StoreWithoutExports(FolderStore):

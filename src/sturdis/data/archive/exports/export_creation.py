@@ -83,8 +83,6 @@ def create_export(
         OutputError: `output.file`.
     """
     is_continuous = previous is not None
-    # If the server crashes before the export is stored, its jobs were still read with tracking.
-    initial_tracking = journal.keys.state if journal else ""
     listing, previous = _find_base_export(server, store, previous, checkpoint, journal, adopt=adopt)
     with (
         temporary_folder("export") as folder,
@@ -111,7 +109,7 @@ def create_export(
             took_ms=max(0, clock.now_ms() - record.time_ms),
             every_ms=every_ms() if callable(every_ms) else every_ms,
             journal_ms=journal.window_ms if journal else 0,
-            tracking=(journal.keys.state if journal else "") or initial_tracking,
+            tracking=journal.keys.export_state if journal else "",
             tracking_refusal=journal.keys.tracker.refusal if journal else "",
             size=uploaded.size,
             sha256=uploaded.sha256,

@@ -6,6 +6,7 @@ change among the first names, and the jobs that are read for them cover the seco
 
 import math
 from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING
 
 from sturdis.access.bullmq.follow import EventFollower
 from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
@@ -16,10 +17,12 @@ from sturdis.data.archive.exports.journal.key_tracker import KeyTracker
 from sturdis.data.archive.exports.journal.rereader import ChangeReader
 from sturdis.data.archive.exports.journal.uploader import SegmentUploader
 from sturdis.data.archive.exports.live import read_counters
-from sturdis.data.archive.exports.records import ServerCounters, TrackingState
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
+
+if TYPE_CHECKING:
+    from sturdis.data.archive.exports.records import ServerCounters, TrackingState
 
 
 class KeyFollower:
@@ -49,14 +52,11 @@ class KeyFollower:
         self._export_read_ms: float | None = None
         """When the last export had read its jobs, or None before the first."""
         self._is_exported_as_tracked = False
+        self.export_state: TrackingState = ""
+        """The state with which the last export read its jobs. A later crash does not change it."""
         self._queues_with_events: set[Queue] = set()
         self._counters: ServerCounters | None = None
         """For `SegmentHeader.counters`, once the events up to them have been read."""
-
-    @property
-    def state(self) -> TrackingState:
-        """The state of tracking, or an empty string if it has missed a name in this export."""
-        return self.tracker.state if self._edits.edited_jobs.is_complete else ""
 
     @property
     def has_work(self) -> bool:
@@ -71,6 +71,7 @@ class KeyFollower:
     def end_export(self) -> None:
         """Note that an export has read its last job."""
         self._is_exported_as_tracked = bool(self.tracker.state)
+        self.export_state = self.tracker.state if self._edits.edited_jobs.is_complete else ""
         self._export_read_ms = clock.now_ms() + MAX_CLOCK_SKEW_MS
 
     def interrupt(self, *, is_refused: bool) -> None:
