@@ -125,6 +125,19 @@ def test_withholds_waiting_jobs_after_a_restart_that_it_has_missed(backup_env):
     assert backup_env.waiting() == []
 
 
+def test_withholds_jobs_that_a_manual_restore_has_written_while_it_was_stopped(backup_env):
+    with backup_env.backup("--auto-restore"):
+        backup_env.await_current()
+    backup_env.server.call("FLUSHALL")
+    backup_env.restore_losses()
+    assert len(backup_env.waiting()) == JOBS
+    backup_env.come_back()
+    with backup_env.backup("--auto-restore", "--max-unobserved", "10m"):
+        result = backup_env.await_result()
+    assert (result["state"], result["may_have_run"]) == ("skipped", JOBS), result
+    assert backup_env.waiting() == []
+
+
 def test_restores_after_a_failover_to_an_older_replica(backup_env):
     """The replica gets the master's address, as behind a provider's endpoint."""
     with start_server(backup_env.folder / "replica", *SETTINGS) as replica:

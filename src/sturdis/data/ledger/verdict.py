@@ -1,12 +1,15 @@
 """Gives a missing job its verdict, from the holes in the record since its last sighting."""
 
+import sys
 from collections.abc import Iterable
 from typing import Literal
 
 from msgspec import Struct
 
+from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS
-from sturdis.data.ledger.rollbacks import JobSurvival, SnapshotCutoff
+from sturdis.data.ledger.rollbacks import JobSurvival, SnapshotCutoff, identify_job
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
 
 Verdict = Literal["finished", "lost", "unsure", "presumed"]
 """What has become of a missing job.
@@ -38,6 +41,14 @@ class MissingJob(Struct, frozen=True, gc=False, kw_only=True):
     """Whether the application can have removed it without a record."""
     age: tuple[int, int] | None = None
     """Its generated ID or 0, and its timestamp, if they tell which snapshots contain it."""
+
+    @classmethod
+    def from_line(cls, job: JobLine) -> "MissingJob":
+        """Describe a job that was last seen before all holes. A finished job is never due."""
+        due_ms = sys.maxsize if job.state in FINISHED_STATES else 0
+        if job.state == "delayed":
+            due_ms = int(float(job.place)) // DELAY_SCORE_MULTIPLIER
+        return cls(seen=0, due_ms=due_ms, age=identify_job(job))
 
     def could_start_by(self, time_ms: int) -> bool:
         """Return whether a worker could have started the job by a time."""

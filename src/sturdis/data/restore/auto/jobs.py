@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
-from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import (
     ORPHANED,
     JobLine,
@@ -14,12 +13,10 @@ from sturdis.access.bullmq.export_format import (
 )
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey, find_conflicting_flow_jobs
 from sturdis.access.bullmq.restore_file import get_line_queue
+from sturdis.data.ledger.verdict import Hole, MissingJob, judge
 from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
-
-WORKER_CLOCK_ERROR_MS = 2_000
-"""Allowance for clock skew, since workers use their own clocks to decide when a job is due."""
 
 
 class RerunRisk(Struct, frozen=True):
@@ -38,12 +35,10 @@ def may_have_run(job: JobLine, doubts: RerunRisk, *, is_paused: bool) -> bool:
         return False
     if job.may_be_cancelled or (job.is_untraced and doubts.had_data):
         return True
-    if not doubts.until_ms:
-        return False
     # A pause does not stop the jobs that are running.
-    if is_paused and job.state != "active":
-        return False
-    return rules.could_start_by(job, doubts.until_ms + WORKER_CLOCK_ERROR_MS)
+    is_blind = bool(doubts.until_ms) and (job.state == "active" or not is_paused)
+    restart = Hole(step=1, until_ms=doubts.until_ms, is_blind=is_blind, wipe="reset")
+    return is_blind and judge(MissingJob.from_line(job), [restart]) == "unsure"
 
 
 def select_withheld(

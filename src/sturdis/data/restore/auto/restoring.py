@@ -120,10 +120,11 @@ class AutoRestoreAttempt:
                     conn, split.urgent, split.urgent_summary, record, total, require_intact=check
                 )
             held = (outcome.queue for outcome in outcomes if outcome.pause_as)
+            withheld = (one.jobs["restored_before"] for one in outcomes if one.has_withheld_jobs)
             record = replace(
                 record,
                 held=tuple(dict.fromkeys((*record.held, *held))),
-                may_have_run=record.may_have_run + split.withheld,
+                may_have_run=record.may_have_run + split.withheld + sum(withheld),
                 left_out=record.left_out + sum(outcome.jobs["reused"] for outcome in outcomes),
                 queues=record.queues or tuple(outcome.queue for outcome in outcomes),
             )

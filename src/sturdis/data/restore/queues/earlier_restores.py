@@ -8,7 +8,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import history, rules
+from sturdis.access.bullmq import history
 from sturdis.access.bullmq.export_format import JobLine, is_in_flow
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
@@ -22,6 +22,7 @@ from sturdis.data.archive.records.losses import RestoreMarkers
 from sturdis.data.archive.records.receipts import QueueReceipt, RestoreReceipt
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.ledger import rollbacks
+from sturdis.data.ledger.verdict import MissingJob
 from sturdis.data.restore.queues import pauses
 from sturdis.data.restore.queues.flush_baseline import FlushBaseline
 from sturdis.data.restore.queues.outcomes import BlindSpot, QueueRestoreOutcome, RestoreDoubts
@@ -268,7 +269,7 @@ def could_have_started(job: JobLine, now_ms: int) -> bool:
     # A flow is restored or skipped as a whole.
     if is_in_flow(job):
         return job.state not in FINISHED_STATES
-    return rules.could_start_by(job, now_ms + rules.MAX_CLOCK_SKEW_MS)
+    return MissingJob.from_line(job).could_start_by(now_ms)
 
 
 def _resolve_database(conn: RedisConnection, queue: Queue) -> Queue:

@@ -112,7 +112,9 @@ def restore_lost_jobs(
     `write` is only called if there are jobs and a server. It may decline, or else writes the jobs
     within the context that it is given. `warn` is called if the receipt cannot be stored.
     """
-    if server and mode != "automatic":  # only a request with a target is checked against receipts
+    # Only a request with a target is checked against receipts. In export mode, the ledger has
+    # already read those that an automatic restore needs.
+    if server and (mode != "automatic" or backup.kind == "stream"):
         is_read_only = mode == "manual" and not receipts.can_save(backup.store)
         request = replace(request, target=get_target_name(server), is_read_only=is_read_only)
     with searching as (conn, on_progress):
