@@ -245,6 +245,24 @@ class QuietLoss(Struct, frozen=True):
     jobs: int
 
 
+class StoppedScheduler(Struct, frozen=True):
+    """A scheduler that had no runnable job after a gap."""
+
+    queue: Queue
+    id: bytes
+    due_ms: int
+
+
+def is_of_same_process(position: str, next_chain: str) -> bool:
+    """Return whether a server has kept its replication ID across a gap, and so not restarted."""
+    return position.startswith(layout.Chain(next_chain, (), ()).history)
+
+
+def name_cause(cause: LossCause, position: str, next_chain: str) -> str:
+    """Return the cause to show, or "" if it is unknown. Any gap's loss is stored as `restart`."""
+    return "" if cause == "restart" and is_of_same_process(position, next_chain) else cause
+
+
 def compute_file_id(history: str, offset: int) -> str:
     """Return the restore file ID for a bulk deletion, given the last position before it."""
     return hashlib.sha256(layout.format_position(history, offset).encode()).hexdigest()[:12]

@@ -47,7 +47,7 @@ def add_restore_history(
     closed = incidents.complete_losses(status.closed_losses, counts, outdated)
     status = replace(status, outdated=outdated, closed_losses=closed, notes=[*status.notes, *notes])
     if server is not None:
-        stuck = blocked.find_still_stuck(store, server)
+        stuck = [*dict.fromkeys((*blocked.find_still_stuck(store, server), *status.stuck))]
         problems = [*blocked.describe_problems(stuck, server.commands)]
         return replace(status, stuck=stuck, stuck_problems=problems)
     if recorded := restores.load_stuck(store):

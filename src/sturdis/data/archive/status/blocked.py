@@ -1,4 +1,4 @@
-"""Checks whether parents and schedulers can run after a restore.
+"""Checks whether parents and schedulers can run after a restore, or after a gap in the backup.
 
 A restore checks its queues like `queues check` and records any stuck jobs in the backup. `archive
 status` then rechecks only those jobs, and fails while any of them is still stuck.
@@ -8,18 +8,22 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from sturdis.access.bullmq import flows, reader, schedulers
 from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.local import clock
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.records import restores
+from sturdis.data.archive.records.losses import StoppedScheduler
 from sturdis.data.archive.records.restores import StuckItem
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.schedulers import diagnose_scheduler
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.commands import Commands
 from sturdis.text import units
@@ -144,6 +148,23 @@ def find_still_stuck(store: Store, server: ConnectedServer) -> list[StuckItem]:
         return []
     with server.link() as conn:
         return [*_iter_still_stuck(conn, recorded_jobs)]
+
+
+def find_still_stopped(
+    conn: RedisConnection, stopped: Iterable[StoppedScheduler]
+) -> Iterator[StuckItem]:
+    """Yield the schedulers that have not continued since a gap, and have not ended on purpose."""
+    for queue, name, due_ms in map(astuple, stopped):
+        with keyspace.using_database(conn, queue.db or 0):
+            is_dead = any(
+                not schedulers.is_pending(conn, queue, job.id)
+                if job and not job.is_finished
+                else diagnose_scheduler(current, job, clock.now_ms()) is ProblemKind.SCHEDULER_DEAD
+                for current, job in schedulers.read_schedulers(conn, queue, [name])
+                if current.due_ms == due_ms
+            )
+        if is_dead:
+            yield StuckItem("scheduler", queue, to_text(name))
 
 
 def describe_problems(stuck: Sequence[StuckItem], commands: Commands) -> Iterator[tuple[str, str]]:

@@ -144,7 +144,7 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     auto_restores: Sequence[AutoRestore] = ()
     """The results of `--auto-restore` for recent restarts, oldest first."""
     stuck: Sequence[StuckItem] = ()
-    """Parents and schedulers left stuck by restores. Empty if no server was checked."""
+    """Parents and schedulers left stuck by restores or gaps. Empty if no server was checked."""
     stuck_problems: Sequence[tuple[str, str]] = ()
     """(problem, fix) pairs describing the entries in `stuck`."""
     outdated: Sequence[RestartSummary] = ()

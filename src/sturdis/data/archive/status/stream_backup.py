@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise, takewhile
@@ -15,14 +15,15 @@ from sturdis.access.bullmq import scripts
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import client
-from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.layout import Chain, StreamSegment, format_time_ms
 from sturdis.data.archive.process import lease
 from sturdis.data.archive.records import losses as lost_jobs
 from sturdis.data.archive.records import segments
 from sturdis.data.archive.records.losses import SINGLE_QUEUE_CAUSES, QuietLoss
-from sturdis.data.archive.status import evictions, routine
+from sturdis.data.archive.records.restores import StuckItem
+from sturdis.data.archive.status import blocked, evictions, routine
 from sturdis.data.archive.status.after_restores import add_restore_history
 from sturdis.data.archive.status.interface import (
     KEPT_FOR_LOSS_MESSAGE,
@@ -101,6 +102,7 @@ class StreamBackup:
     ) -> BackupStatus:
         suspected = None
         deleted = list[QuietLoss]()
+        stuck = list[StuckItem]()
         compared_ms = clock.now_ms()
         unrecorded_losses: list[OpenLoss] = []
         comparison_error = ""
@@ -124,6 +126,9 @@ class StreamBackup:
                             suspected = replace(suspected, jobs=self._count_missing_jobs(conn))
                     except unrecorded.ComparisonError as error:
                         comparison_error = f"{NOT_COMPARED_MESSAGE}: {error}"
+                if all(loss.unknown for loss in status.losses):  # otherwise, a restore comes first
+                    with suppress(RefusedError):
+                        stuck += blocked.find_still_stopped(conn, status.stopped_schedulers)
                 if use == "restore":
                     deleted = self._find_quiet_losses(status, server, conn)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
@@ -145,6 +150,7 @@ class StreamBackup:
                 replace(loss, kind=LOSS_KIND_BY_COMMAND.get(loss.kind, loss.kind))
                 for loss in status.closed_losses
             ],
+            stuck=stuck,
             flushes=flush_coverage,
             comparison_error=comparison_error,
         )
@@ -337,7 +343,7 @@ def as_loss(shrinkage: DetectedLoss, advice: BackupCommandBuilder) -> OpenLoss:
     return OpenLoss(
         time_ms=shrinkage.time_ms,
         point=shrinkage.position,
-        kind=LOSS_KIND_BY_COMMAND.get(shrinkage.cause, shrinkage.cause),
+        kind=LOSS_KIND_BY_COMMAND.get(shrinkage.kind, shrinkage.kind),
         queues=tuple(missing.name for missing in shrinkage.queues),
         jobs=sum(missing.jobs for missing in shrinkage.queues) or None,
         is_certain=not shrinkage.unknown,

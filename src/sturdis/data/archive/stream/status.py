@@ -22,7 +22,7 @@ from sturdis.data.archive.layout import Chain, RestoreTestResult
 from sturdis.data.archive.process import lease
 from sturdis.data.archive.process.lease import ArchiverRecord
 from sturdis.data.archive.records import segments
-from sturdis.data.archive.records.losses import QuietLoss
+from sturdis.data.archive.records.losses import QuietLoss, StoppedScheduler
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store, list_backup_objects
@@ -81,8 +81,9 @@ class StreamStatus(Struct, frozen=True):
     advice: BackupCommandBuilder | None = None
     faults: tuple[BackupFault, ...] = ()
     """The `problems` that concern the backup itself, with their error codes."""
+    stopped_schedulers: tuple[StoppedScheduler, ...] = ()
     of_failed_jobs: tuple[QuietLoss, ...] = ()
-    """Recent flushes and restarts in which only failed jobs were lost."""
+    """Recent flushes and gaps in which only failed jobs were lost."""
     auto_restore: bool | None = None
     """Whether the backup process has `--auto-restore`, or None if unknown."""
     closed_losses: tuple[ClosedLoss, ...] = ()
@@ -188,6 +189,7 @@ def check_status(
         notes=tuple(notes),
         advice=advice,
         faults=tuple(faults),
+        stopped_schedulers=tuple(review.stopped_schedulers),
         of_failed_jobs=tuple(review.of_failed_jobs),
         auto_restore=archiver.auto_restore if archiver else None,
         closed_losses=tuple(review.closed),

@@ -1,6 +1,5 @@
 """Turns a gap between two chains into a hole, and lets the ledger judge the jobs before it."""
 
-import sys
 from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct, field
@@ -12,7 +11,7 @@ from sturdis.data.ledger.rollbacks import PreRestartJob, Presence, identify_job
 from sturdis.data.ledger.snapshot_ends import LaterEnds
 from sturdis.data.ledger.verdict import Hole, MissingJob, Verdict, find_wipe, judge
 from sturdis.model.bullmq.identity import get_scheduler_prefix
-from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
+from sturdis.model.bullmq.queues import FINISHED_STATES
 from sturdis.model.bullmq.text import to_bytes
 
 LineReader = Callable[[], Iterable[QueueRecord]]
@@ -87,12 +86,12 @@ def judge_gap(
         job_id = to_bytes(line.id)
         is_unfinished = line.state not in (*FINISHED_STATES, ORPHANED)
         if later.locate(line) == "present":
-            if line.id in later.orphans and is_unfinished:
+            if line.id in later.orphans and line.state not in ("completed", ORPHANED):
                 # A repair or a restore that the gap has undone can have let it run.
-                verdict = judge(_describe(line), [replace(plain_hole, wipe="rollback")])
+                verdict = judge(MissingJob.from_line(line), [replace(plain_hole, wipe="rollback")])
                 yield job_id, GapVerdict(verdict, has_hash=True)
             continue
-        job = _describe(line)
+        job = MissingJob.from_line(line)
         end = facts.ends.attribute(job_id, job.age[1] if job.age else 0)
         if end == "own":
             # Without a hash, nothing shows whether the job still had its data when it ran.
@@ -115,13 +114,6 @@ def _judge_deleted_job(job: MissingJob, hole: Hole) -> GapVerdict:
     verdict = judge(job, [hole])
     is_untraced = verdict == "unsure" and judge(job, [replace(hole, is_blind=False)]) == "unsure"
     return GapVerdict(verdict, is_untraced=is_untraced)
-
-
-def _describe(job: JobLine) -> MissingJob:
-    due_ms = sys.maxsize if job.state in FINISHED_STATES else 0
-    if job.state == "delayed":
-        due_ms = int(float(job.place)) // DELAY_SCORE_MULTIPLIER
-    return MissingJob(seen=0, due_ms=due_ms, age=identify_job(job))
 
 
 def _is_scheduled(job: JobLine) -> bool:

@@ -238,8 +238,8 @@ class QueueReplayState:
         if missing_jobs:
             self.load_export(lines())
         orphans = [job for job in judged if verdicts[job.id].has_hash]
-        unsure = {job.id for job in orphans if verdicts[job.id].verdict == "unsure"}
-        self._record_orphans(orphans, "lost", time_ms, unsure)
+        for loss in self._record_orphans(orphans, "lost", time_ms):
+            loss.is_of_gap, loss.may_have_run = True, verdicts[loss.job.id].verdict == "unsure"
         has_lost_jobs = any(verdicts[job.id].verdict != "presumed" for job in judged)
         return has_lost_jobs or (fate == "lost" and bool(missing_schedulers or missing_settings))
 
@@ -430,15 +430,11 @@ class QueueReplayState:
             self._flag_lost_children(deleted_keys)
 
     def _record_orphans(
-        self,
-        orphans: Iterable[TrackedJob],
-        fate: LossStatus,
-        time_ms: int,
-        may_have_run: Collection[bytes] = (),
-    ) -> None:
-        for job in orphans:
-            loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=True)
-            loss.may_have_run = job.id in may_have_run
+        self, orphans: Iterable[TrackedJob], fate: LossStatus, time_ms: int
+    ) -> list[DeletedJob]:
+        losses = [DeletedJob(job, fate, time_ms, was_locked=True, has_hash=True) for job in orphans]
+        for loss in losses:
+            job = loss.job
             self._record_loss(job, loss)
             self.jobs[job.id] = TrackedJob(
                 job.id,
@@ -447,6 +443,7 @@ class QueueReplayState:
                 deduplication_id=job.deduplication_id,
                 has_generated_id=job.has_generated_id,
             )
+        return losses
 
     def _flag_lost_children(self, deleted_keys: Sequence[bytes]) -> None:
         for owner, _colon, part in (suffix.rpartition(b":") for suffix in deleted_keys):

@@ -5,12 +5,13 @@ The backup contains both states: the end of one chain and the next chain's first
 in the stream are also included if `archive status` reports them.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 
 from msgspec import Struct
 
+from sturdis.access.bullmq import reader
 from sturdis.access.bullmq.rules import RESTORABLE_DECISIONS, RestorePolicy
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
@@ -197,12 +198,16 @@ def _iter_missing_jobs(
     losses = [
         loss for loss in losses if lost.decide_outcome(loss) in (*RESTORABLE_DECISIONS, "vanished")
     ]
+    orphans = {loss.job.id for loss in losses if loss.has_hash}
+    with keyspace.using_database(live, lost.queue.db or 0):
+        for page in reader.scan_state_ids(live, lost.queue, ()) if orphans else ():
+            orphans.difference_update(page)
     for start in range(0, len(losses), BATCH_SIZE):
-        yield from _filter_missing(live, lost.queue, losses[start : start + BATCH_SIZE])
+        yield from _filter_missing(live, lost.queue, losses[start : start + BATCH_SIZE], orphans)
 
 
 def _filter_missing(
-    live: RedisConnection, queue: Queue, losses: Sequence[DeletedJob]
+    live: RedisConnection, queue: Queue, losses: Sequence[DeletedJob], orphans: Container[bytes]
 ) -> Iterator[tuple[DeletedJob, str]]:
     names = [(loss.job.id, loss.job.id + b"-" + loss.job.timestamp) for loss in losses]
     commands = [("HGET", queue.key(name), "timestamp") for ids in names for name in ids]
@@ -211,7 +216,8 @@ def _filter_missing(
     for loss, (old_id, new_id), old_timestamp, new_timestamp in zip(
         losses, names, replies, replies, strict=True
     ):
-        if old_timestamp is None and new_timestamp is None:
+        is_orphan = old_id in orphans and old_timestamp == loss.job.timestamp
+        if is_orphan or (old_timestamp is None and new_timestamp is None):
             yield loss, to_text(old_id)
         elif loss.job.timestamp not in (old_timestamp, new_timestamp) and loss.job.has_generated_id:
             yield loss, to_text(new_id)

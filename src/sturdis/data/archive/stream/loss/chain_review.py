@@ -5,6 +5,7 @@ A chain is a snapshot and the unbroken replication stream after it; a gap lies b
 
 import re
 import sqlite3
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from copy import deepcopy
@@ -62,6 +63,7 @@ _SWAPDB_PATTERN = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
 
 MAX_QUIET_LOSSES = 20
 MAX_CHAIN_ENDS = 3
+MAX_STOPPED_SCHEDULERS = 100
 
 OVERWRITE_BATCH_MS = 30_000
 """Jobs that are overwritten within this time are recorded as one loss."""
@@ -156,7 +158,7 @@ class ChainReviewer:
             self._review.losses.append(replace(loss, total_jobs=count_missing_jobs(loss)))
 
     def _record_failed_job_loss(self, loss: StreamLoss, failed: Mapping[Queue, int]) -> None:
-        """Record a flush or restart as a quiet loss if it removed only failed jobs."""
+        """Record a flush or a gap as a quiet loss if it removed only failed jobs."""
         is_loss = any(
             other.position == loss.position and any(lost.jobs for lost in other.queues)
             for other in self._review.losses
@@ -165,7 +167,7 @@ class ChainReviewer:
             file = losses.compute_file_id(loss.position.rpartition(":")[0], loss.offset)
             jobs = sum(failed.values())
             quiet = QuietLoss(
-                cause=loss.cause,
+                cause=losses.name_cause(loss.cause, loss.position, loss.next_chain),
                 position=loss.position,
                 time_ms=loss.time_ms,
                 file=file,
@@ -225,7 +227,7 @@ class ChainReviewer:
                 if are_keys_jobs or self._have_keys_expired(loss, before):
                     self._review.explained.append(self._chain.name)
         except _UnreadableError as error:
-            if not loss.position.startswith(self._chain.history):  # otherwise there was no restart
+            if not losses.is_of_same_process(loss.position, loss.next_chain):
                 self._add_loss(replace(loss, unknown=str(error)))
 
     def _populate_gap_details(self, loss: StreamLoss, before: Chain) -> None:
@@ -250,12 +252,12 @@ class ChainReviewer:
         comparisons = {
             queue: job_inventory.compare(queue, before, after, time_ms) for queue in queues
         }
-        is_same_history = loss.position.startswith(self._chain.history)
+        is_same_history = losses.is_of_same_process(loss.position, loss.next_chain)
         if not is_same_history:
             record = read_start_record(self._store, self._chain)
             restart = RestartGap(self._store, previous, loss, record)
             restart.evaluate_eventless_queues(comparisons, before, after)
-        orphans = self._find_new_orphans(loss, previous, queues, before, after)
+        orphans, failed = self._find_new_orphans(loss, previous, queues, before, after)
         load_states = partial(self._get_states_at, self._chain.snapshots[0].offset)
         for queue, comparison in comparisons.items():
             is_damaged = queue in orphans or (
@@ -288,10 +290,14 @@ class ChainReviewer:
                 self._add_unqueued_jobs(missing, queues, orphans, before, after)
             if missing:
                 self._add_loss(replace(loss, queues=missing, unknown=unknown))
-        lost_queues = (queue for queue in queues if verdicts[queue] == "lost")
-        self._record_failed_job_loss(
-            loss, {queue: job_inventory.count_failed(queue, before, after) for queue in lost_queues}
-        )
+        for queue in (queue for queue in queues if verdicts[queue] == "lost"):
+            failed[queue] += job_inventory.count_failed(queue, before, after)
+        self._record_failed_job_loss(loss, failed)
+        stopped = dict.fromkeys(self._review.stopped_schedulers)
+        for queue in queues:
+            found = stuck_jobs.iter_stopped_schedulers(queue, before, after, load_states)
+            stopped |= dict.fromkeys(found)
+        self._review.stopped_schedulers = [*stopped][-MAX_STOPPED_SCHEDULERS:]
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
 
     def _find_new_orphans(
@@ -301,8 +307,8 @@ class ChainReviewer:
         queues: Sequence[Queue],
         before: JobInventory,
         after: JobInventory,
-    ) -> dict[Queue, LostQueue]:
-        """Return the jobs of each queue that have lost their place in a gap."""
+    ) -> tuple[dict[Queue, LostQueue], Counter[Queue]]:
+        """Return what `stuck_jobs.find_new_orphans` finds in each queue."""
         load_states = partial(self._get_states_at, self._chain.snapshots[0].offset)
         with closing(ChainCursor(self._store, previous, StateKeys, self._checkpoint)) as earlier:
             parts = [
@@ -311,7 +317,8 @@ class ChainReviewer:
                 )
                 for queue in queues
             ]
-        return {part.queue: part for part in parts if part.jobs}
+        failed = Counter({part.queue: count for part, count in parts})
+        return {part.queue: part for part, _count in parts if part.jobs}, failed
 
     def _add_unqueued_jobs(
         self,

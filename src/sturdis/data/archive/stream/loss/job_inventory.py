@@ -354,6 +354,15 @@ class JobInventory:
             if owner is None or len(owner[1]) >= len(key) - start:
                 yield InventoryJob(key[start:], *values)  # type: ignore[arg-type]
 
+    def list_scheduled_ids(self, queue: Queue) -> list[bytes]:
+        """Return the IDs of the unfinished jobs that a queue's schedulers have added."""
+        query = (
+            "SELECT key FROM jobs WHERE db = ? AND key > ? AND key < ?"
+            " AND is_scheduled AND NOT is_finished"
+        )
+        rows = self._execute(query, (queue.db or 0, queue.key(b"repeat:"), queue.key(b"repeat;")))
+        return [key.removeprefix(queue.key(b"")) for (key,) in rows]
+
     def get_job(self, queue: Queue, job: bytes) -> InventoryJob | None:
         """Return the job with the given ID, or None."""
         query = (

@@ -38,7 +38,8 @@ RECOVERED_MARKER_CONTENT = b"the key count has recovered"
 """Content of `layout.ACCEPTED_MARKER` once the key count has recovered. Lost jobs are still
 reported."""
 
-_CAUSE_LABELS: Mapping[LossCause, str] = {
+_CAUSE_LABELS: Mapping[str, str] = {
+    "": "a gap in the backup",
     "restart": "a restart",
     "flushall": "a FLUSHALL",
     "flushdb": "a FLUSHDB",
@@ -83,6 +84,11 @@ class DetectedLoss(Struct, frozen=True):
     is_partly_accepted: bool = False
     came_back: losses.RestartDataState = ""
 
+    @property
+    def kind(self) -> str:
+        """See `losses.name_cause`."""
+        return losses.name_cause(self.cause, self.position, self.chain)
+
     def __str__(self) -> str:
         when = layout.format_time_ms(self.time_ms)
         if not self.held_chain:
@@ -90,7 +96,7 @@ class DetectedLoss(Struct, frozen=True):
                 f"the server came back with {units.pluralize(self.keys_after, 'key')}, but the "
                 f"backup has {self.keys_before:,} at {when}"
             )
-        event = f"{_CAUSE_LABELS[self.cause]} {'after' if self.cause == 'restart' else 'at'} {when}"
+        event = f"{_CAUSE_LABELS[self.kind]} {'after' if self.cause == 'restart' else 'at'} {when}"
         if not self.queues:
             return f"the server may have lost jobs in {event}: {self.unknown}"
         count = sum(missing.jobs for missing in self.queues)

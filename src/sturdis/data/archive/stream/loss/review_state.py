@@ -5,6 +5,7 @@ from msgspec import Struct
 from sturdis.data.archive.records.losses import (
     LostQueue,
     QuietLoss,
+    StoppedScheduler,
     StreamLoss,
 )
 from sturdis.data.archive.stream.loss.deletions import DeletionEvent
@@ -30,17 +31,19 @@ class LossReview(Struct):
     bases: set[bytes] = set()
     """Queues with a prefix other than `bull` found in `chain` so far."""
     of_failed_jobs: list[QuietLoss] = []
-    """Recent flushes and restarts that removed failed jobs but no unfinished ones."""
+    """Recent flushes and gaps that removed failed jobs but no unfinished ones."""
     above_counter: list[JobsAboveCounter] = []
     """While any jobs can be overwritten, no part of the stream is skipped."""
     overwrites: dict[str, list[DeletionEvent]] = {}
     """For each chain, where overwrites began. A search for deletions cannot find them."""
     closed: list[ClosedLoss] = []
-    """The latest losses that have ended. Their `kind` is a `LossCause`."""
+    """The latest losses that have ended. Their `kind` is from `losses.name_cause`."""
     stranded: list[StrandedJob] = []
     """A restore needs this list, since their deletion looks like normal processing."""
     lost_at_end: dict[str, list[LostQueue]] = {}
     """For the latest chains, the jobs that were missing at their end. A snapshot can have them."""
+    stopped_schedulers: list[StoppedScheduler] = []
+    """The latest schedulers that have stopped in a gap. Only the server shows if they still are."""
 
 
 def count_missing_jobs(loss: StreamLoss) -> int:

@@ -2,7 +2,7 @@
 
 from bisect import bisect, bisect_left, insort
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from operator import itemgetter
@@ -14,7 +14,7 @@ from sturdis.model.bullmq.keys import STATES, is_marker
 MAX_IDS = 300_000
 """The maximum number of IDs kept in memory. Beyond it, the largest key is no longer tracked."""
 
-_STATE_KEY_SUFFIXES = tuple(f":{state.part}".encode() for state in STATES)
+_STATE_KEY_SUFFIXES = (*(f":{state.part}".encode() for state in STATES), b":repeat")
 # RDB type codes for lists and sorted sets.
 _LIST_TYPES = (1, 10, 14, 18)
 _SORTED_SET_TYPES = (5, 12, 17)
@@ -27,14 +27,14 @@ class _SortedSet:
     """An in-memory sorted set that supports removal by rank and score, as BullMQ needs."""
 
     def __init__(self, scores: Iterable[tuple[bytes, float]] = ()) -> None:
-        self._scores = dict(scores)
-        self._ranked = sorted((score, job) for job, score in self._scores.items())
+        self.scores = dict(scores)
+        self._ranked = sorted((score, job) for job, score in self.scores.items())
 
     def __len__(self) -> int:
-        return len(self._scores)
+        return len(self.scores)
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._scores)
+        return iter(self.scores)
 
     def apply_command(self, name: bytes, values: Sequence[bytes]) -> bool:
         """Apply a command. Return False if its effect cannot be determined."""
@@ -43,7 +43,7 @@ class _SortedSet:
             case b"ZADD" if values[0].upper() not in _ZADD_FLAGS:
                 for score, job in zip(map(float, values[::2]), values[1::2], strict=True):
                     self._remove((job,))
-                    self._scores[job] = score
+                    self.scores[job] = score
                     insort(ranked, (score, job))
                 return True
             case b"ZREM":
@@ -65,7 +65,7 @@ class _SortedSet:
 
     def _remove(self, ids: Iterable[bytes]) -> None:
         for job in ids:
-            if (score := self._scores.pop(job, None)) is not None:
+            if (score := self.scores.pop(job, None)) is not None:
                 del self._ranked[bisect_left(self._ranked, (score, job))]
 
 
@@ -89,6 +89,11 @@ class StateKeys:
     def get_ids(self, db: int, key: bytes) -> Iterable[bytes] | None:
         """Return the members of a key, or None if unknown."""
         return self._keys.get((db, key), ())
+
+    def get_scores(self, db: int, key: bytes) -> Mapping[bytes, float]:
+        """Return the scores of a sorted set, as far as they are known."""
+        members = self._keys.get((db, key))
+        return members.scores if isinstance(members, _SortedSet) else {}
 
     def count_jobs(self, db: int, key: bytes) -> int | None:
         """Return the number of jobs in a key, or None if unknown."""

@@ -6,19 +6,19 @@ An orphan has lost its list or sorted set. A childless parent has lost its set o
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 
-from sturdis.data.archive.records.losses import LostQueue, RestoreMarkers
+from sturdis.data.archive.records.losses import LostQueue, RestoreMarkers, StoppedScheduler
 from sturdis.data.archive.stream.loss.deletions import (
     CHILDREN_SUFFIX,
     UNFINISHED_KEYS,
     list_unqueued_jobs,
 )
-from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
+from sturdis.data.archive.stream.loss.job_inventory import COMPLETED, InventoryJob, JobInventory
 from sturdis.data.archive.stream.loss.job_writes import list_deleted_keys
 from sturdis.data.archive.stream.loss.repeat_deletions import iter_written_jobs
 from sturdis.data.archive.stream.loss.state_keys import StateKeys
 from sturdis.data.archive.stream.parsing import WriteCommand
 from sturdis.model.bullmq.identity import get_scheduler_prefix, list_job_ids
-from sturdis.model.bullmq.layout import next_job_ids
+from sturdis.model.bullmq.layout import next_job_ids, parse_due_time
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.requeue_marks import parse_requeue_marks
 from sturdis.model.bullmq.text import to_bytes, to_text
@@ -82,23 +82,48 @@ def find_new_orphans(
     after: JobInventory,
     load_states: Callable[[], StateKeys],
     load_earlier_states: Callable[[], StateKeys],
-) -> LostQueue:
-    """Return the jobs that have lost their place in a gap, as after Bull's `empty`."""
+) -> tuple[LostQueue, int]:
+    """Return the jobs that have lost their place in a gap, as after Bull's `empty`.
+
+    Failed jobs are not lost, and are only counted.
+    """
     lost = LostQueue(queue, has_older_marks=before.has_marks(queue))
-    unfinished = (job.id for job in after.jobs(queue) if not job.is_finished)
-    if (first := next(unfinished, None)) is None:
-        return lost
+    jobs = (job for job in after.jobs(queue) if job.is_finished != COMPLETED)
+    if (first := next(jobs, None)) is None:
+        return lost, 0
     if not _is_tracked(states := load_states(), queue, UNFINISHED_KEYS):
-        return lost
+        return lost, 0
     listed = _list_known_ids(states, queue, _STATE_KEYS)
     _unrepaired, undone = _list_undone_ids(queue, before, after)  # these prove no new deletion
-    unlisted = [job for job in chain([first], unfinished) if not (job in listed or job in undone)]
-    jobs = [*_iter_unfinished_survivors(queue, unlisted, before, after)]
-    was_listed = _list_known_ids(load_earlier_states(), queue, UNFINISHED_KEYS) if jobs else ()
-    for job in (job for job in jobs if job.id in was_listed):
+    ids = (job.id for job in chain([first], jobs))
+    if not (unlisted := [job for job in ids if not (job in listed or job in undone)]):
+        return lost, 0
+    earlier_states = load_earlier_states()
+    was_listed = _list_known_ids(earlier_states, queue, UNFINISHED_KEYS)
+    for job in _iter_unfinished_survivors(queue, was_listed.intersection(unlisted), before, after):
         lost.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
         lost.orphans.add(job.id)
-    return lost
+    had_failed = _list_known_ids(earlier_states, queue, [b"failed"]).intersection(unlisted)
+    return lost, len(had_failed) if _is_tracked(states, queue, [b"failed"]) else 0
+
+
+def iter_stopped_schedulers(
+    queue: Queue, before: JobInventory, after: JobInventory, load_states: Callable[[], StateKeys]
+) -> Iterator[StoppedScheduler]:
+    """Yield the schedulers that had a next job before a gap, and have none that can run after it.
+
+    If that job was added and deleted within the gap, no restore can bring it back.
+    """
+    prefixes = {*map(get_scheduler_prefix, before.list_scheduled_ids(queue))}
+    if not (prefixes and _is_tracked(states := load_states(), queue, UNFINISHED_KEYS)):
+        return
+    listed = _list_known_ids(states, queue, UNFINISHED_KEYS)
+    runnable = listed.intersection(after.list_scheduled_ids(queue))
+    for name, score in states.get_scores(queue.db or 0, queue.key(b"repeat")).items():
+        due_ms = parse_due_time(b"%f" % score)
+        ids = [*next_job_ids(name, due_ms)]
+        if runnable.isdisjoint(ids) and not prefixes.isdisjoint(map(get_scheduler_prefix, ids)):
+            yield StoppedScheduler(queue, name, due_ms)
 
 
 def has_dangling_ids(

@@ -91,10 +91,17 @@ class LossMonitor:
         if self._thread is None or self._stop.is_set():
             return
         is_busy = self._request is not None and not self._request.done()
-        self._has_skipped_review = is_busy or time.monotonic() < self._paused_until
+        self._has_skipped_review = is_busy or self._is_paused(sizes)
         if not self._has_skipped_review:
             self.has_failed |= self._request is not None and self._request.exception() is not None
             self._request = self._thread.submit(self._run_review, sizes)
+
+    def _is_paused(self, sizes: Mapping[str, int]) -> bool:
+        """Return whether the backoff applies. It never delays the search for a restart's loss."""
+        if self._review is None or time.monotonic() >= self._paused_until:
+            return False
+        chains = (chain for chain in layout.group_chains(sizes.items()) if chain.snapshots)
+        return all(chain.name <= self._review.chain for chain in chains)
 
     def try_advance(self) -> bool:
         """Advance past segments without deletions, or return False if a review is needed."""

@@ -1,0 +1,120 @@
+"""What a replication backup reports about the deletions in a gap between two chains."""
+
+import json
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.access.local import clock
+from sturdis.data.archive.notices import DataLossDetected
+from sturdis.data.archive.stream.writer import loss_watch
+from tests.support.backup_sites import StreamEnv, build_add_script
+from tests.support.evictions import OLD_JOBS, evict_keys
+from tests.support.running import sturdis
+from tests.support.servers import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+START_NEXT_JOB = """
+const q = queue('mails');
+const worker = isBull ? q : new library.Worker('mails', async () => 1, { connection });
+if (isBull) q.process('tick', async () => 1);
+const [last] = await q.getDelayed();
+do await new Promise((resolve) => worker.once('completed', resolve));
+while (!(await q.getDelayed()).some((job) => job.id !== last?.id));
+await worker.close();
+""".replace("\n", " ")
+
+
+@pytest.fixture
+def env(tmp_path):
+    with ExitStack() as stack:
+        yield StreamEnv(tmp_path, stack)
+
+
+def resume_after_gap(env):
+    """Overflow the replication backlog, so that the backup needs a new snapshot."""
+    env.server.call("CONFIG", "SET", "repl-backlog-size", 16 << 10)
+    env.server.call_all([("SET", "filler", bytes(1 << 16))] * 100 + [("DEL", "filler")])
+    with env.backed_up():
+        return env.status()
+
+
+def list_missing(env):
+    output = sturdis("archive", "missing", env.url, env.address, "--json").stdout
+    groups = json.loads(output)
+    return {(group["state"], job) for group in groups for job in group["ids"]}
+
+
+@pytest.mark.parametrize(
+    ("package", "deleted"),
+    [
+        ("bullmq", "hash"),
+        ("bullmq", "scheduler"),
+        ("bullmq", "nothing"),
+        pytest.param("bull", "state", marks=pytest.mark.tier("older-bullmq")),
+    ],
+)
+def test_reports_a_scheduler_whose_next_job_was_added_and_deleted_in_a_gap(env, package, deleted):
+    call = env.server.call
+    env.app("await schedule('mails', 1000);", package)
+    with env.backed_up():
+        name, saved_due = call("ZRANGE", "bull:mails:repeat", 0, -1, "WITHSCORES")
+    env.app(START_NEXT_JOB, package)
+    assert call("ZSCORE", "bull:mails:repeat", name) != saved_due
+    (job,) = call("ZRANGE", "bull:mails:delayed", 0, -1)
+    keys = {"state": [b"delayed"], "hash": [job], "scheduler": [job, b"delayed", b"repeat"]}
+    for key in keys.get(deleted, ()):
+        call("DEL", b"bull:mails:" + key)
+
+    status = resume_after_gap(env)
+    is_stuck = deleted in ("state", "hash")
+    assert [item["id"] for item in status["stuck"]] == [name.decode()] * is_stuck
+    assert len(status["problems"]) == is_stuck
+
+    call("DEL", "bull:mails:repeat")
+    assert env.status()["stuck"] == []
+
+
+def test_loss_in_a_gap_is_not_called_a_restart_if_the_server_kept_running(env):
+    env.app(build_add_script("mails", 3))
+    with env.backed_up():
+        pass
+    env.app("await queue('mails').drain();")
+    status = resume_after_gap(env)
+    assert "lost 3 jobs in mails in a gap in the backup after" in status["problems"][0]
+
+    with env.backed_up():
+        env.restore_losses()
+    (closed,) = env.status()["closed_losses"]
+    assert "restart" not in closed["description"]
+
+
+@pytest.mark.parametrize(("key", "state"), [("wait", "waiting"), ("failed", "failed")])
+def test_lists_the_jobs_whose_state_was_evicted_in_a_gap_until_they_are_back(env, key, state):
+    fail_job = (
+        "const worker = new library.Worker('mails', null, { connection });"
+        "await (await worker.getNextJob('token')).moveToFailed(new Error('no route'), 'token');"
+    )
+    env.app(OLD_JOBS + build_add_script("mails", 1, "{}") + fail_job * (state == "failed"))
+    with env.backed_up():
+        before_ms = clock.now_ms()
+        wait_until(lambda: clock.now_ms() > before_ms, "the eviction is later")
+    evict_keys(env.server, f"bull:mails:{key}")
+    resume_after_gap(env)
+    assert list_missing(env) == {(state, "13")}
+
+    with env.backed_up():
+        env.restore("--queue", "mails", "--to", str(before_ms))
+    env.restart(env.save())
+    assert env.server.call("EXISTS", f"bull:mails:{key}")
+    assert list_missing(env) == set()
+
+
+def test_slow_search_does_not_delay_the_alert_after_a_restart(env, monkeypatch):
+    monkeypatch.setattr(loss_watch, "SLOW_REVIEW_SECONDS", -1)
+    monkeypatch.setattr(loss_watch, "BACKOFF_FACTOR", 1e9)
+    env.plant("mails", 3)
+    with env.backed_up():
+        env.restart()
+        assert "lost 3 jobs" in env.archiver.next(DataLossDetected).what
