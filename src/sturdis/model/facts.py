@@ -254,7 +254,7 @@ class SentinelView(Struct, frozen=True):
     """One sentinel's view of the master."""
 
     address: str
-    trouble: str = ""
+    problem: str = ""
     """The error from querying the sentinel, or an empty string on success."""
     master: str = ""
     """The HOST:PORT of the master that this sentinel reports."""
@@ -272,7 +272,7 @@ class ReplicaView(Struct, frozen=True):
     """A replica as reported by a sentinel."""
 
     address: str
-    trouble: str = ""
+    problem: str = ""
     """Why the replica cannot be promoted, or an empty string if it can."""
 
 

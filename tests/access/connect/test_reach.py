@@ -99,7 +99,7 @@ def test_sentinel_discovery_keeps_login_and_database(server, tmp_path, protected
         outdated = replace(connected, address=replace(connected.address, port=0))
         assert failover.current_address(outdated) == connected.address
         facts = sentinels.query_all_sentinels(connected.sentinels, connected.address)
-    assert [view.trouble for view in facts.sentinels] == [""]
+    assert [view.problem for view in facts.sentinels] == [""]
     assert SECRET not in repr((connected, facts))
     assert (
         connected.description
@@ -128,7 +128,7 @@ def test_sentinel_that_misses_one_reply_is_healthy(server, tmp_path):
         facts = sentinels.query_all_sentinels(connected.sentinels, connected.address)
         test_ended.set()
     assert proxy.trigger is None
-    assert [view.trouble for view in facts.sentinels] == [""]
+    assert [view.problem for view in facts.sentinels] == [""]
 
 
 def test_several_masters_require_a_name(server, other, tmp_path):

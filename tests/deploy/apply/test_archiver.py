@@ -37,19 +37,19 @@ def test_reports_rejected_store_until_it_works(format_log):
     behind = BackupInterrupted(REFUSED.what, REFUSED.why, REFUSED.code)
     assert not evaluate_archiver(SPEC, make_pod(SPEC), "", COMMANDS).is_known
     result = evaluate_archiver(SPEC, make_pod(SPEC), format_log(behind), COMMANDS)
-    assert result.trouble
-    assert result.trouble.what == REFUSED.what
-    assert result.trouble.why == REFUSED.why
+    assert result.problem
+    assert result.problem.what == REFUSED.what
+    assert result.problem.why == REFUSED.why
     for later in (SnapshotStarted("redis 8.0.2", 0), BackupRecovered(5.0)):
         result = evaluate_archiver(SPEC, make_pod(SPEC), format_log(behind, later), COMMANDS)
-        assert (result.trouble is None) == isinstance(later, BackupRecovered)
+        assert (result.problem is None) == isinstance(later, BackupRecovered)
 
 
 def test_backup_process_waiting_for_its_server_is_healthy(format_log):
     waits = BackupInterrupted("nothing accepts connections at redis://redis-0:6379", "refused")
     result = evaluate_archiver(SPEC, make_pod(SPEC), format_log(waits), COMMANDS)
     assert result.is_known is True
-    assert result.trouble is None
+    assert result.problem is None
 
 
 def test_reports_missing_secret():
@@ -58,9 +58,9 @@ def test_reports_missing_secret():
     unready_pod["status"]["containerStatuses"] = [
         {"name": "archive", "image": "s:1", "ready": False, "state": {"waiting": waiting}}
     ]
-    trouble = evaluate_archiver(SPEC, unready_pod, "", COMMANDS).trouble
-    assert trouble
-    assert "Secret bucket" in trouble.do
+    problem = evaluate_archiver(SPEC, unready_pod, "", COMMANDS).problem
+    assert problem
+    assert "Secret bucket" in problem.do
 
 
 def test_health_check_does_not_depend_on_log_text(format_log):
@@ -73,7 +73,7 @@ def test_health_check_does_not_depend_on_log_text(format_log):
             notices.append(BackupInterrupted(what, why, code) if code else BackupRecovered(1.0))
             if code != "target.unreachable":
                 expected = code and (what, why)
-        problem = evaluate_archiver(SPEC, make_pod(SPEC), format_log(*notices), COMMANDS).trouble
+        problem = evaluate_archiver(SPEC, make_pod(SPEC), format_log(*notices), COMMANDS).problem
         assert (problem and (problem.what, problem.why)) == expected
 
 
@@ -92,7 +92,7 @@ def test_only_a_secret_problem_gets_secret_advice(reason, message, secret_name):
     state = {"waiting": {"reason": reason, "message": message}}
     pod["status"]["containerStatuses"] = [{"name": "archive", "image": "s:1", "state": state}]
     for problem in (
-        evaluate_archiver(SPEC, pod, "", COMMANDS).trouble,
+        evaluate_archiver(SPEC, pod, "", COMMANDS).problem,
         diagnose_stopped_archiver(DeploymentState(archiver=pod), COMMANDS),
     ):
         assert problem.secret_name == secret_name

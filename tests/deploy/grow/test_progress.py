@@ -56,17 +56,17 @@ def test_reports_the_current_stage(status, stage):
 def test_reports_the_original_resize_error(status, events, words):
     pod = SimulatedCluster(SMALL, "10Gi").facts.pod
     scene = DeploymentState(pod=pod, claim=make_claim(**status), events=events)
-    (trouble,) = resize_status.find_resize_problems(scene, COMMANDS)
-    assert words in trouble.why
-    assert trouble.do
+    (problem,) = resize_status.find_resize_problems(scene, COMMANDS)
+    assert words in problem.why
+    assert problem.do
 
 
 @pytest.mark.parametrize("name", ["redis-0", "data-redis-0"])
 def test_suggests_restarting_the_pod_of_this_deployment(name):
     pod = {"metadata": {"name": name, "uid": "uid-of-pod"}}
     scene = DeploymentState(pod=pod, claim=make_claim(**make_condition("FileSystemResizePending")))
-    (trouble,) = resize_status.find_resize_problems(scene, COMMANDS)
-    assert trouble.do.endswith(f"delete pod {name}")
+    (problem,) = resize_status.find_resize_problems(scene, COMMANDS)
+    assert problem.do.endswith(f"delete pod {name}")
 
 
 def test_resize_in_progress_is_not_a_problem():

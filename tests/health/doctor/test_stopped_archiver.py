@@ -69,9 +69,9 @@ def test_newest_backup_pod_explains_why_empty_volume_waits(state, what, do, clus
         seen, *_later = DeploymentWatch(cluster, spec, 2).watch_states()
         for watching in set(threading.enumerate()) - before:
             watching.join()
-    (trouble,) = find_problems(seen, cluster.commands)
-    assert what in trouble.what
-    assert do in trouble.do
+    (problem,) = find_problems(seen, cluster.commands)
+    assert what in problem.what
+    assert do in problem.do
 
 
 @pytest.mark.parametrize(

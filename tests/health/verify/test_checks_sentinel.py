@@ -11,7 +11,7 @@ pytestmark = pytest.mark.pure
 
 VIEWS = tuple(SentinelView(f"redis://s{n}:1", "", "m:1", "OK 3 usable Sentinels") for n in "abc")
 WELL = SentinelFacts("q", VIEWS, (ReplicaView("redis://r:1"), ReplicaView("redis://r:2")))
-SILENT = replace(VIEWS[0], trouble="no reply in time", master="", agreement="")
+SILENT = replace(VIEWS[0], problem="no reply in time", master="", agreement="")
 ALONE = replace(VIEWS[0], agreement="NOQUORUM 1 usable Sentinels")
 AWAY = ReplicaView("redis://r:1", "it is down")
 

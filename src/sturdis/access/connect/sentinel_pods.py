@@ -72,7 +72,7 @@ def _query_sentinels(
                     pod.name, address, name, retry_timeout=True
                 )
         except ClusterError as error:
-            view = SentinelView(pod.name, trouble=error.why)
+            view = SentinelView(pod.name, problem=error.why)
             reported_replicas = ()
         views.append(view)
         replicas += reported_replicas

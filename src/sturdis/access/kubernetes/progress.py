@@ -29,13 +29,13 @@ class RolloutProgress(Struct, frozen=True):
     """Seconds since the deployment was applied."""
     stage: str
     """A short description of what the rollout is waiting for."""
-    troubles: tuple[DeploymentProblem, ...]
+    problems: tuple[DeploymentProblem, ...]
     """The problems preventing the deployment from becoming ready."""
 
     def timeout_error(self, code: str, what: str, do: str) -> ClusterError:
         """Build a timeout error with the first problem's advice, falling back to `do`."""
-        why = "\n".join(f"{problem.what}: {problem.why}" for problem in self.troubles)
-        do = self.troubles[0].do if self.troubles else do
+        why = "\n".join(f"{problem.what}: {problem.why}" for problem in self.problems)
+        do = self.problems[0].do if self.problems else do
         return ClusterError(code, what, why=why or self.stage, do=do)
 
 
@@ -46,14 +46,14 @@ class ProblemTimer:
         self._since: dict[str, float] = {}
 
     def filter_persistent(
-        self, troubles: Sequence[DeploymentProblem], seconds: float
+        self, problems: Sequence[DeploymentProblem], seconds: float
     ) -> tuple[DeploymentProblem, ...]:
         """Return the problems that have outlasted the grace period at the time `seconds`."""
-        keys = {problem.about for problem in troubles}
+        keys = {problem.about for problem in problems}
         self._since = {key: self._since.get(key, seconds) for key in keys}
         return tuple(
             problem
-            for problem in troubles
+            for problem in problems
             if seconds - self._since[problem.about] >= PROBLEM_GRACE_SECONDS
         )
 

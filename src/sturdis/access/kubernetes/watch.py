@@ -52,7 +52,7 @@ def wait(
             return state
         progress = RolloutProgress(time.monotonic() - start, *explain(state))
         waiting(
-            replace(progress, troubles=timer.filter_persistent(progress.troubles, progress.seconds))
+            replace(progress, problems=timer.filter_persistent(progress.problems, progress.seconds))
         )
     return progress
 

@@ -131,7 +131,7 @@ def merge_replica_views(views: list[ReplicaView]) -> tuple[ReplicaView, ...]:
     for view in views:
         by_address.setdefault(view.address, []).append(view)
     return tuple(
-        sorted(reports, key=lambda view: not view.trouble)[len(reports) // 2]
+        sorted(reports, key=lambda view: not view.problem)[len(reports) // 2]
         for reports in by_address.values()
     )
 
@@ -155,7 +155,7 @@ def query_sentinel(
         seconds = client.REPLY_TIMEOUT_SECONDS if retry_timeout else SENTINEL_TIMEOUT_SECONDS
         return _read_views(name, address, master_name, seconds)
     except SturdisError as error:
-        return SentinelView(name, trouble=error.why), ()
+        return SentinelView(name, problem=error.why), ()
 
 
 def _read_views(
@@ -175,7 +175,7 @@ def _read_views(
     voters = replies.get_int_field(master_fields, "num-other-sentinels") + 1
     return SentinelView(
         address=name,
-        trouble="",
+        problem="",
         master=master,
         agreement=quorum_reply,
         down_after=down_after,

@@ -104,7 +104,7 @@ class KubernetesProgress:
 
     def show(self, now: "RolloutProgress") -> None:
         """Show the current stage and any new problems."""
-        for problem in now.troubles:
+        for problem in now.problems:
             if problem.about not in self.warned:
                 self.warned.add(problem.about)
                 self.output.warning(problem.what, why=problem.why, do=problem.do)

@@ -59,7 +59,7 @@ class ArchiverHealth(Struct, frozen=True):
 
     is_known: bool
     """False if the pod has not yet logged anything or shown a problem."""
-    trouble: DeploymentProblem | None = None
+    problem: DeploymentProblem | None = None
 
 
 def inspect_archiver(cluster: Cluster, spec: Spec) -> ArchiverHealth:
@@ -76,7 +76,7 @@ def inspect_archiver(cluster: Cluster, spec: Spec) -> ArchiverHealth:
         return ArchiverHealth(is_known=True)
     if newest is None:
         problem = _diagnose_missing_pod(cluster, spec)
-        return ArchiverHealth(is_known=problem is not None, trouble=problem)
+        return ArchiverHealth(is_known=problem is not None, problem=problem)
     log = kubernetes_pod.read_container_log(cluster, newest, archive.COMPONENT)
     return evaluate_archiver(spec, newest, log, cluster.commands)
 
@@ -103,7 +103,7 @@ def evaluate_archiver(spec: Spec, pod: Manifest, log: str, commands: Commands) -
             first = replace(
                 first, do=f"create the Secret {first.secret_name} with the required keys"
             )
-        return ArchiverHealth(is_known=True, trouble=first)
+        return ArchiverHealth(is_known=True, problem=first)
     failure = _find_store_failure(log)
     if failure is None:
         return ArchiverHealth(is_known=bool(log))
@@ -114,7 +114,7 @@ def evaluate_archiver(spec: Spec, pod: Manifest, log: str, commands: Commands) -
         f"  {logs}"
     )
     problem = DeploymentProblem("archive", failure.what, failure.why, advice)
-    return ArchiverHealth(is_known=True, trouble=problem)
+    return ArchiverHealth(is_known=True, problem=problem)
 
 
 def _find_store_failure(log: str) -> _Interrupted | None:
@@ -173,9 +173,9 @@ def wait_until_healthy(cluster: Cluster, spec: Spec) -> DeploymentProblem | None
     pause = threading.Event()
     while True:
         state = inspect_archiver(cluster, spec)
-        is_healthy = state.is_known and state.trouble is None
+        is_healthy = state.is_known and state.problem is None
         if is_healthy or time.monotonic() > deadline:
-            return state.trouble
+            return state.problem
         pause.wait(POLL_SECONDS)
 
 

@@ -139,7 +139,7 @@ class SentinelPodGroup:
         try:
             return members.parse(name, self._run_script(name, STATUS_SCRIPT))
         except ClusterError as error:
-            return SentinelPodState(name, trouble=error.why)
+            return SentinelPodState(name, problem=error.why)
 
     def _run_script(self, name: str, script: str, first: str = "") -> str:
         pod = Ref(POD, name, self._spec.namespace)

@@ -45,7 +45,7 @@ class SentinelPodState:
     """Whether the pod's volume has the marker file that allows scaling in to a single server."""
     sentinel: SentinelState | None = None
     """State of the pod's Sentinel, or None if it is not responding."""
-    trouble: str = ""
+    problem: str = ""
     """The reason the pod could not be queried."""
 
     @property
@@ -168,7 +168,7 @@ def _plan_final_step(members: Sequence[SentinelPodState]) -> HandoverStep:
 def _find_blocker(members: Sequence[SentinelPodState]) -> str:
     first = members[0]
     if not first.role:
-        return f"cannot query the server in {first.name}: {first.trouble or 'no reply'}"
+        return f"cannot query the server in {first.name}: {first.problem or 'no reply'}"
     if first.is_alone:  # the others may never have started
         return "" if first.role == "master" else f"{first.name} is about to be replaced"
     if first.sentinel is None:

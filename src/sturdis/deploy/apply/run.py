@@ -309,7 +309,7 @@ def _wait_for_rollout(
         if (
             not problems and deployment.spec.archive.store
         ):  # an empty server waits for the backup pod
-            problem = archiver.inspect_archiver(deployment.cluster, deployment.spec).trouble
+            problem = archiver.inspect_archiver(deployment.cluster, deployment.spec).problem
             problems = (problem,) if problem else ()
         return progress.describe_stage(state), problems
 

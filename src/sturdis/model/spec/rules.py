@@ -82,6 +82,7 @@ def find_violations(spec: Spec, environments: Collection[str] = ()) -> Iterator[
     yield from quantity_errors
     yield from _check_profile(spec)
     yield from _check_images(spec)
+    yield from _check_names(spec)
     yield from _check_access(spec)
     yield from _check_archive(spec)
     yield from _check_durations(spec)
@@ -253,7 +254,7 @@ def _check_images(spec: Spec) -> Iterator[RuleViolation]:
             yield RuleViolation(path, f"{what}; use a version tag or a digest")
 
 
-def _check_access(spec: Spec) -> Iterator[RuleViolation]:
+def _check_names(spec: Spec) -> Iterator[RuleViolation]:
     has_one_address = spec.topology == "single" and not spec.proxy.every_node
     if spec.pod.service_name == spec.name and not has_one_address:
         what = "cannot be the deployment's name, because that Service no longer selects the server"
@@ -263,6 +264,9 @@ def _check_access(spec: Spec) -> Iterator[RuleViolation]:
     if spec.monitoring.exporter.port_name in ("redis", "redis-tls", "sentinel", "restore"):
         what = "another port of the pod has that name"
         yield RuleViolation(("monitoring", "exporter", "portName"), what)
+
+
+def _check_access(spec: Spec) -> Iterator[RuleViolation]:
     if spec.access.open and spec.access.password_secret:
         what = "cannot be true if access.passwordSecret is set"
         yield RuleViolation(("access", "open"), what, (("access", "passwordSecret"),))

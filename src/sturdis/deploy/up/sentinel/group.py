@@ -125,7 +125,7 @@ def prepare(
         conns=conns,
         watch=watch,
         offer=offer,
-        troubles=errors,
+        problems=errors,
         database_count=_count_required_databases(site.path, outcome.source),
     )
     servers = factory.create_servers(folders, outcome)
@@ -252,7 +252,7 @@ class _MemberFactory:
     conns: SentinelConnections
     watch: MasterWatchdog
     offer: ServerCandidate
-    troubles: Mapping[str, SturdisError]
+    problems: Mapping[str, SturdisError]
     database_count: int
     stopping: threading.Event = field(default_factory=threading.Event)
 
@@ -267,7 +267,7 @@ class _MemberFactory:
             server = self._make_replicated_server(folders[name], self.parts.servers[number])
             servers.append(self._create_server_member(server))
             try:
-                if name not in self.troubles:  # Otherwise it rejoins once it can run.
+                if name not in self.problems:  # Otherwise it rejoins once it can run.
                     self._configure(server, number, outcome)
             except DataError:  # a replica reports the same error when it starts
                 if number == outcome.master:
@@ -351,7 +351,7 @@ class _MemberFactory:
         # master.
         named_ports = zip(members.SERVERS, self.parts.servers, strict=True)
         replicas = [
-            port for name, port in named_ports if port != master and name not in self.troubles
+            port for name, port in named_ports if port != master and name not in self.problems
         ]
         return SentinelSetup(
             folder=str(folder.path),
@@ -375,6 +375,6 @@ class _MemberFactory:
         member = SupervisedMember(
             name=folder.path.name, at=description, host=host, limits=limits, events=self.site.events
         )
-        if error := self.troubles.get(member.name):
-            member.trouble = error.code
+        if error := self.problems.get(member.name):
+            member.problem = error.code
         return member

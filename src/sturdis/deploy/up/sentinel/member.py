@@ -72,7 +72,7 @@ class SupervisedMember:
         """Whether the member has been ready at least once."""
         self.is_over = True
         """Whether the member has stopped permanently or was never started."""
-        self.trouble = ""
+        self.problem = ""
         """The error code of the last failed start, cleared once the member is ready."""
 
     def start(self) -> None:

@@ -92,13 +92,13 @@ class FailoverMonitor:
         infos = [
             self._get_replication_info(member)
             for member in self._get_replicas()
-            if not member.trouble
+            if not member.problem
         ]
         return all(_is_fully_synced(info) and info.get("slave_priority") != "0" for info in infos)
 
     def has_sentinel_quorum(self) -> bool:
         """Return whether the runnable sentinels have discovered each other (CKQUORUM)."""
-        runnable = [member for member in self._group.sentinels if not member.trouble]
+        runnable = [member for member in self._group.sentinels if not member.problem]
         command = ("SENTINEL", "CKQUORUM", self._group.addresses.master_name)
         responses = (replies.as_text(self._call(member, *command)) for member in runnable)
         return len(runnable) < QUORUM or all(response.startswith("OK") for response in responses)

@@ -201,11 +201,11 @@ class _GroupRunner:
 
     def _start(self, members: Sequence[SupervisedMember]) -> None:
         for member in members if self._should_continue else ():
-            if member.trouble:
+            if member.problem:
                 self._retries[member] = time.monotonic() + RETRY_SECONDS
             else:
                 member.start()
-        self._wait_until(lambda: all(member.is_ready or member.trouble for member in members))
+        self._wait_until(lambda: all(member.is_ready or member.problem for member in members))
 
     def _start_command(self) -> None:
         if not self._command.words:
@@ -238,7 +238,7 @@ class _GroupRunner:
             match event := self._group.events.get():
                 case MemberExited(member=over, error=error):
                     over.is_over = True
-                    if not self._election_reason and not over.trouble:
+                    if not self._election_reason and not over.problem:
                         self._error = self._error or error
                 case StopRequested() if self._status is not None or not self._election_reason:
                     for member in members:  # A second request kills them.
@@ -269,10 +269,10 @@ class _GroupRunner:
                 member.is_over = True
                 self._handle_member_failure(member, error)
             case MemberReported(member=member, notice=ServerReady()):
-                if member.trouble:
+                if member.problem:
                     self._notify(MemberNotice(member.name, Recovered()))
                 member.is_ready = True
-                member.trouble = ""
+                member.problem = ""
             case MemberReported(member=member, notice=notice):
                 self._report(member, notice)
 
@@ -289,9 +289,9 @@ class _GroupRunner:
                 self._status = 0
                 self._error = error
             return
-        if member.trouble != error.code:
+        if member.problem != error.code:
             self._notify(MemberNotice(member.name, MemberFailed(error.code, error.what, error.why)))
-        member.trouble = error.code
+        member.problem = error.code
         self._retries[member] = time.monotonic() + RETRY_SECONDS
 
     def _report(self, member: SupervisedMember, notice: Notice) -> None:

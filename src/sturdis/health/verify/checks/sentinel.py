@@ -41,7 +41,7 @@ def _require_sentinels(facts: ServerFacts) -> SentinelFacts:
 def _build_sentinel_command(facts: ServerFacts, subcommand: str, *args: str) -> str:
     """Return the shell command that sends a SENTINEL subcommand to a reachable sentinel."""
     group = _require_sentinels(facts)
-    address = min(group.sentinels, key=lambda sentinel: bool(sentinel.trouble)).address
+    address = min(group.sentinels, key=lambda sentinel: bool(sentinel.problem)).address
     sentinel_args = ("sentinel", subcommand, group.master_name, *args)
     if facts.cluster is not None:
         arguments = ("redis-cli", "-p", str(SENTINEL_PORT), *sentinel_args)
@@ -86,11 +86,11 @@ def _check_quorum(_spec: Spec, facts: ServerFacts) -> CheckResult:
             ),
             "finish the topology change, or roll it back (see docs/move-or-scale.md)",
         )
-    unresponsive = [f"{view.address}: {view.trouble}" for view in group.sentinels if view.trouble]
+    unresponsive = [f"{view.address}: {view.problem}" for view in group.sentinels if view.problem]
     without_quorum = [
         f"{view.address}: {view.agreement}"
         for view in group.sentinels
-        if not view.trouble and not view.agreement.startswith("OK")
+        if not view.problem and not view.agreement.startswith("OK")
     ]
     healthy_count = len(group.sentinels) - len(unresponsive) - len(without_quorum)
     summary = f"{healthy_count} of {len(group.sentinels)} sentinels can reach a quorum"
@@ -126,7 +126,7 @@ def _check_replicas(_spec: Spec, facts: ServerFacts) -> CheckResult:
     )
     if not any(view.master for view in group.sentinels):
         return unknown_result(_NO_MASTER_MESSAGE, advice)
-    unhealthy = [f"{view.address}: {view.trouble}" for view in group.replicas if view.trouble]
+    unhealthy = [f"{view.address}: {view.problem}" for view in group.replicas if view.problem]
     healthy_count = len(group.replicas) - len(unhealthy)
     summary = f"{healthy_count} of {len(group.replicas)} replicas can be promoted"
     if healthy_count == 0:
