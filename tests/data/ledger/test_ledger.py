@@ -394,3 +394,21 @@ def test_event_after_the_census_does_not_reopen_a_completed_job(database):
     events.apply_change(queue.ledger, queue.queue, retry, is_early=False)
 
     assert queue.conclude() == {}
+
+
+@pytest.mark.parametrize(("is_read", "doubt"), [(True, None), (False, "may_have_run")])
+def test_message_from_before_a_flush_does_not_hide_the_end_of_an_exported_job(
+    database, is_read, doubt
+):
+    queue = Simulation(database, major=2)
+    queue.ledger.census_end_ms = next(queue.clock) + 1_000
+    fields = queue.ledger.build_line_fields(queue.queue)
+    job = JobLine(id="1", state="waiting", place="", fields={"timestamp": "2"}, major=2, **fields)
+    queue.ledger.add_initial_jobs(queue.queue, [(job, export_format.encode(job))])
+    queue.report("1", "waiting", fields={"timestamp": "1"}, place="")
+    queue.flush()
+    queue.report("1", "waiting", fields=job.fields if is_read else None, place="")
+    queue.report("1", "completed")
+
+    doubts = queue.conclude()
+    assert (doubts["1"], doubts.get("2")) == ("", doubt)

@@ -115,10 +115,32 @@ def apply_change(ledger: Ledger, queue: QueueHistory, change: JobChange, *, is_e
             return
         _displace(ledger, queue, change, holder)
 
-    if _needs_no_row(ledger, change):
+    if serial := _return_id(ledger, queue, change):
+        _update(ledger, queue, serial, change, None)
+    elif _needs_no_row(ledger, change):
         queue.passed += 1
     elif change.added or change.state not in TERMINAL_EVENTS:
         _insert(ledger, queue, change, is_early=is_early)
+
+
+def _return_id(ledger: Ledger, queue: QueueHistory, change: JobChange) -> int:
+    """Give an ID back to the census's job, if a message from before the census has taken it.
+
+    Return that job's serial number, or 0 if the change is about another job.
+    """
+    if not (queue.is_bull and change.fields):
+        return 0
+    is_same = (
+        "id = ? AND timestamp = ? AND is_initial AND is_displaced AND NOT (changed OR restored)"
+    )
+    job = to_bytes(change.id), to_bytes(change.fields["timestamp"])
+    if not (row := ledger.select(queue, "serial", is_same, *job).fetchone()):
+        return 0
+    ledger.update(
+        queue, "holds_id = 1, is_displaced = 0, other_timestamp = NULL", "serial = ?", *row
+    )
+    queue.reuse.added_at.pop(row[0], None)
+    return int(row[0])
 
 
 def _find_returned_job(ledger: Ledger, queue: QueueHistory, change: JobChange) -> IdHolder | None:
@@ -189,7 +211,8 @@ def _displace(ledger: Ledger, queue: QueueHistory, change: JobChange, holder: Id
         )
     # Bull's message may be older than a restore or the census. Later ones are then about `holder`.
     is_in_census = holder.is_initial and lines.get_event_ms(change.added) <= ledger.census_end_ms
-    if queue.is_bull and (holder.restored or is_in_census) and timestamp is None:
+    is_older = is_in_census and as_int(timestamp) < as_int(holder.timestamp)
+    if queue.is_bull and (is_older or ((holder.restored or is_in_census) and timestamp is None)):
         ledger.update(queue, "was_unsure = 1", "serial = ?", holder.serial)
     if holder.state not in TERMINAL_STATES:
         queue.reuse.added_at[holder.serial] = change.added
