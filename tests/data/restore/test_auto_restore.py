@@ -125,11 +125,14 @@ def test_withholds_waiting_jobs_after_a_restart_that_it_has_missed(backup_env):
     assert backup_env.waiting() == []
 
 
-def test_withholds_jobs_that_a_manual_restore_has_written_while_it_was_stopped(backup_env):
+@pytest.mark.parametrize("host", [LOOPBACK, "localhost"])
+@pytest.mark.each_value
+def test_withholds_jobs_that_a_manual_restore_has_written_while_it_was_stopped(backup_env, host):
     with backup_env.backup("--auto-restore"):
         backup_env.await_current()
     backup_env.server.call("FLUSHALL")
-    backup_env.restore_losses()
+    target = f"redis://{host}:{backup_env.server.port}"
+    sturdis("restore", backup_env.address, "--into", target, "--loss", "all", "--no-pause", "--yes")
     assert len(backup_env.waiting()) == JOBS
     backup_env.come_back()
     with backup_env.backup("--auto-restore", "--max-unobserved", "10m"):

@@ -100,7 +100,7 @@ def loss_to_dict(
 def closed_loss_to_dict(loss: ClosedLoss) -> dict[str, object]:
     """Convert a loss that has ended to a JSON-serializable dict."""
     names = {"loss": lost_jobs.short_id(loss.point), "description": loss.describe()}
-    return {**names, **msgspec.to_builtins(loss)}
+    return {**names, **msgspec.to_builtins(loss), "kind": loss.kind or None}
 
 
 def format_faults(faults: Iterable[BackupFault], label: str) -> str:

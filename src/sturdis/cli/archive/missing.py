@@ -209,6 +209,9 @@ def _format_report(
     advice_args = (advice.store, advice.target, advice.options)
     losses = (f"{loss}: {loss.format_advice(*advice_args)}" for loss in report.losses)
     saved_hint = ""
+    has_command = report.losses or report.problems or export
+    if not has_command and any(group.gap.raises_alert for group in report.ids):
+        saved_hint = "To save these jobs to a file that you can restore, add --export FILE."
     if report.saved is not None:
         # The file does not record these verdicts, so its restore would pause every queue.
         options = () if any(outcome.jobs["unknown"] for outcome in outcomes) else ("--no-pause",)

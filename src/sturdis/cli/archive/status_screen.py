@@ -95,7 +95,7 @@ def _format_headline(status: BackupStatus, *, has_server: bool) -> str:
     elif any(summary.is_certain for summary in status.outdated):
         state += f", {conjunction} Redis has outdated jobs"
     elif status.stuck_problems:
-        state += f", {conjunction} some jobs are stuck after a restore"
+        state += f", {conjunction} some jobs are stuck"
     elif status.restore_pause:
         state += f", {conjunction} a restore has left queues paused"
     elif status.losses:

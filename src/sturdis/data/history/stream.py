@@ -337,7 +337,10 @@ def _split_chain(chain: Chain, end_ms: int, since_ms: int) -> Iterator[_Span]:
 def _list_losses(store: Store, sizes: dict[str, int]) -> list[_RecordedLoss]:
     recorded = review.load(store, sizes)
     losses = [*recorded.closed, *(review.close_loss(o) for o in recorded.losses if not o.unknown)]
-    return [_RecordedLoss(loss.time_ms, loss.kind, short_id(loss.point)) for loss in losses]
+    # Only a gap's loss can have no kind, and a gap is looked up as a restart.
+    return [
+        _RecordedLoss(loss.time_ms, loss.kind or "restart", short_id(loss.point)) for loss in losses
+    ]
 
 
 def _extract_fields(name: bytes, words: Sequence[bytes]) -> Mapping[bytes, bytes]:

@@ -9,7 +9,6 @@ from sturdis.access.local import clock
 from sturdis.data.archive.notices import DataLossDetected
 from sturdis.data.archive.stream.writer import loss_watch
 from tests.support.backup_sites import StreamEnv, build_add_script
-from tests.support.evictions import OLD_JOBS, evict_keys
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
@@ -24,6 +23,11 @@ do await new Promise((resolve) => worker.once('completed', resolve));
 while (!(await q.getDelayed()).some((job) => job.id !== last?.id));
 await worker.close();
 """.replace("\n", " ")
+
+FAIL_JOB = (
+    "await add('bills'); const worker = new library.Worker('bills', null, { connection });"
+    "await (await worker.getNextJob('token')).moveToFailed(new Error('no route'), 'token');"
+)
 
 
 @pytest.fixture
@@ -53,6 +57,7 @@ def list_missing(env):
         ("bullmq", "scheduler"),
         ("bullmq", "nothing"),
         pytest.param("bull", "state", marks=pytest.mark.tier("older-bullmq")),
+        pytest.param("bull", "hash", marks=pytest.mark.tier("older-bullmq")),
     ],
 )
 def test_reports_a_scheduler_whose_next_job_was_added_and_deleted_in_a_gap(env, package, deleted):
@@ -67,6 +72,8 @@ def test_reports_a_scheduler_whose_next_job_was_added_and_deleted_in_a_gap(env, 
     for key in keys.get(deleted, ()):
         call("DEL", b"bull:mails:" + key)
 
+    due_ms = int(job.rpartition(b":")[2])
+    wait_until(lambda: clock.now_ms() > due_ms, "the job is overdue")
     status = resume_after_gap(env)
     is_stuck = deleted in ("state", "hash")
     assert [item["id"] for item in status["stuck"]] == [name.decode()] * is_stuck
@@ -76,11 +83,14 @@ def test_reports_a_scheduler_whose_next_job_was_added_and_deleted_in_a_gap(env, 
     assert env.status()["stuck"] == []
 
 
-def test_loss_in_a_gap_is_not_called_a_restart_if_the_server_kept_running(env):
+@pytest.mark.parametrize("is_long", [False, True])
+def test_loss_in_a_gap_is_not_called_a_restart_if_the_server_kept_running(env, is_long):
     env.app(build_add_script("mails", 3))
     with env.backed_up():
         pass
     env.app("await queue('mails').drain();")
+    if is_long:  # as Redis does after an hour without replicas
+        env.server.call("DEBUG", "CHANGE-REPL-ID")
     status = resume_after_gap(env)
     assert "lost 3 jobs in mails in a gap in the backup after" in status["problems"][0]
 
@@ -90,25 +100,39 @@ def test_loss_in_a_gap_is_not_called_a_restart_if_the_server_kept_running(env):
     assert "restart" not in closed["description"]
 
 
-@pytest.mark.parametrize(("key", "state"), [("wait", "waiting"), ("failed", "failed")])
-def test_lists_the_jobs_whose_state_was_evicted_in_a_gap_until_they_are_back(env, key, state):
-    fail_job = (
-        "const worker = new library.Worker('mails', null, { connection });"
-        "await (await worker.getNextJob('token')).moveToFailed(new Error('no route'), 'token');"
-    )
-    env.app(OLD_JOBS + build_add_script("mails", 1, "{}") + fail_job * (state == "failed"))
+def restore_offered_losses(env):
+    offer = sturdis("restore", env.address, "--into", env.url, "--dry-run", "--json")
+    for loss in {loss["loss"] for loss in json.loads(offer.stdout)["losses"]}:
+        env.restore("--loss", loss)
+
+
+@pytest.mark.parametrize("states", [["waiting"], ["failed"], ["waiting", "failed"]], ids=str)
+def test_lists_the_jobs_whose_state_was_deleted_in_a_gap_until_they_are_back(env, states):
+    env.app(FAIL_JOB + build_add_script("mails", 1))
+    keys = [
+        {"waiting": "bull:mails:wait", "failed": "bull:bills:failed"}[state] for state in states
+    ]
     with env.backed_up():
-        before_ms = clock.now_ms()
-        wait_until(lambda: clock.now_ms() > before_ms, "the eviction is later")
-    evict_keys(env.server, f"bull:mails:{key}")
+        pass
+    env.server.call("DEL", *keys)
     resume_after_gap(env)
-    assert list_missing(env) == {(state, "13")}
+    assert list_missing(env) == {(state, "1") for state in states}
 
     with env.backed_up():
-        env.restore("--queue", "mails", "--to", str(before_ms))
+        restore_offered_losses(env)
     env.restart(env.save())
-    assert env.server.call("EXISTS", f"bull:mails:{key}")
+    assert env.server.call("EXISTS", *keys) == len(keys)
     assert list_missing(env) == set()
+
+
+def test_offers_the_jobs_of_a_failed_set_that_is_deleted_outside_of_a_gap(env):
+    env.app(FAIL_JOB)
+    with env.backed_up():
+        env.server.call("DEL", "bull:bills:failed")
+        assert env.status()["problems"] == []
+        restore_offered_losses(env)
+    env.restart(env.save())
+    assert env.server.call("ZRANGE", "bull:bills:failed", 0, -1) == (b"1",)
 
 
 def test_slow_search_does_not_delay_the_alert_after_a_restart(env, monkeypatch):

@@ -226,6 +226,13 @@ class StreamLoss(Struct):
     came_back: RestartDataState = ""
     total_jobs: int = 0
     """The number of lost jobs, including those that have been restored since."""
+    has_kept_running: bool = False
+    """Whether the server is known not to have restarted. The cause of any gap is `restart`."""
+
+    @property
+    def kind(self) -> str:
+        """The cause to show, or an empty string if it is unknown."""
+        return "" if self.has_kept_running else self.cause
 
     @property
     def offset(self) -> int:
@@ -243,6 +250,8 @@ class QuietLoss(Struct, frozen=True):
     """The file ID written to the restore markers when these jobs are restored."""
     queues: list[Queue]
     jobs: int
+    with_orphans: list[Queue] = []
+    """Those of the queues whose failed jobs have only lost their sorted set."""
 
 
 class StoppedScheduler(Struct, frozen=True):
@@ -251,16 +260,7 @@ class StoppedScheduler(Struct, frozen=True):
     queue: Queue
     id: bytes
     due_ms: int
-
-
-def is_of_same_process(position: str, next_chain: str) -> bool:
-    """Return whether a server has kept its replication ID across a gap, and so not restarted."""
-    return position.startswith(layout.Chain(next_chain, (), ()).history)
-
-
-def name_cause(cause: LossCause, position: str, next_chain: str) -> str:
-    """Return the cause to show, or "" if it is unknown. Any gap's loss is stored as `restart`."""
-    return "" if cause == "restart" and is_of_same_process(position, next_chain) else cause
+    has_limit: bool
 
 
 def compute_file_id(history: str, offset: int) -> str:

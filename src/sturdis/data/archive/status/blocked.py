@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 
 from msgspec import Struct
-from msgspec.structs import astuple
 
 from sturdis.access.bullmq import flows, reader, schedulers
 from sturdis.access.connect.connected_server import ConnectedServer
@@ -154,17 +153,23 @@ def find_still_stopped(
     conn: RedisConnection, stopped: Iterable[StoppedScheduler]
 ) -> Iterator[StuckItem]:
     """Yield the schedulers that have not continued since a gap, and have not ended on purpose."""
-    for queue, name, due_ms in map(astuple, stopped):
-        with keyspace.using_database(conn, queue.db or 0):
-            is_dead = any(
-                not schedulers.is_pending(conn, queue, job.id)
-                if job and not job.is_finished
-                else diagnose_scheduler(current, job, clock.now_ms()) is ProblemKind.SCHEDULER_DEAD
-                for current, job in schedulers.read_schedulers(conn, queue, [name])
-                if current.due_ms == due_ms
-            )
+    for scheduler in stopped:
+        with keyspace.using_database(conn, scheduler.queue.db or 0):
+            is_dead = _is_dead(conn, scheduler)
         if is_dead:
-            yield StuckItem("scheduler", queue, to_text(name))
+            yield StuckItem("scheduler", scheduler.queue, to_text(scheduler.id))
+
+
+def _is_dead(conn: RedisConnection, stopped: StoppedScheduler) -> bool:
+    for scheduler, job in schedulers.read_schedulers(conn, stopped.queue, [stopped.id]):
+        if scheduler.due_ms != stopped.due_ms:
+            return False
+        if job and not job.is_finished:
+            return not schedulers.is_pending(conn, stopped.queue, job.id)
+        # Bull stores a limit only in the jobs, so only the backup still knows that there is none.
+        known = scheduler if stopped.has_limit else scheduler._replace(stores_limit=True)
+        return diagnose_scheduler(known, job, clock.now_ms()) is ProblemKind.SCHEDULER_DEAD
+    return False
 
 
 def describe_problems(stuck: Sequence[StuckItem], commands: Commands) -> Iterator[tuple[str, str]]:
@@ -184,7 +189,7 @@ def describe_problems(stuck: Sequence[StuckItem], commands: Commands) -> Iterato
             f"{_format_job_list(schedulers, 'scheduler')} can never run, "
             "because there is no next job"
         )
-        yield problem, f"have your application add the schedulers again. Details:\n  {check_queues}"
+        yield problem, f"see how to restart the schedulers:\n  {check_queues}"
 
 
 def _format_job_list(stuck: Sequence[StuckItem], noun: str) -> str:

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise, takewhile
@@ -21,7 +21,7 @@ from sturdis.data.archive.layout import Chain, StreamSegment, format_time_ms
 from sturdis.data.archive.process import lease
 from sturdis.data.archive.records import losses as lost_jobs
 from sturdis.data.archive.records import segments
-from sturdis.data.archive.records.losses import SINGLE_QUEUE_CAUSES, QuietLoss
+from sturdis.data.archive.records.losses import SINGLE_QUEUE_CAUSES, QuietLoss, StoppedScheduler
 from sturdis.data.archive.records.restores import StuckItem
 from sturdis.data.archive.status import blocked, evictions, routine
 from sturdis.data.archive.status.after_restores import add_restore_history
@@ -103,6 +103,7 @@ class StreamBackup:
         suspected = None
         deleted = list[QuietLoss]()
         stuck = list[StuckItem]()
+        notes = list[str]()
         compared_ms = clock.now_ms()
         unrecorded_losses: list[OpenLoss] = []
         comparison_error = ""
@@ -126,9 +127,10 @@ class StreamBackup:
                             suspected = replace(suspected, jobs=self._count_missing_jobs(conn))
                     except unrecorded.ComparisonError as error:
                         comparison_error = f"{NOT_COMPARED_MESSAGE}: {error}"
-                if all(loss.unknown for loss in status.losses):  # otherwise, a restore comes first
-                    with suppress(RefusedError):
-                        stuck += blocked.find_still_stopped(conn, status.stopped_schedulers)
+                try:
+                    stuck += blocked.find_still_stopped(conn, _list_stopped_schedulers(status))
+                except RefusedError as error:
+                    notes.append(f"it is unknown whether a scheduler has stopped in a gap: {error}")
                 if use == "restore":
                     deleted = self._find_quiet_losses(status, server, conn)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
@@ -140,7 +142,7 @@ class StreamBackup:
             lag_bytes=status.behind,
             faults=status.faults,
             losses=[*recorded_losses, *unrecorded_losses],
-            notes=(*status.notes, *filter(None, [comparison_error])),
+            notes=(*status.notes, *notes, *filter(None, [comparison_error])),
             advice=advice,
             values=msgspec.to_builtins(values),
             suspected=suspected,
@@ -326,6 +328,12 @@ class StreamBackup:
     def recording_damage(self) -> AbstractContextManager[None]:
         """See `Backup.recording_damage`."""
         return damage.recording_damage(self.store)
+
+
+def _list_stopped_schedulers(status: StreamStatus) -> list[StoppedScheduler]:
+    """Leave out the queues with lost jobs, since their restore may also restart a scheduler."""
+    lost = {jobs.name for loss in status.losses if not loss.unknown for jobs in loss.queues}
+    return [scheduler for scheduler in status.stopped_schedulers if scheduler.queue not in lost]
 
 
 def _iter_summary_rows(status: StreamStatus) -> Iterator[tuple[str, str]]:

@@ -29,6 +29,11 @@ class ChainStartRecord(SnapshotRecord, frozen=True):
     """Whether the backup process saw the previous server stop, and this one was never flushed."""
     evictions: int | UnsetType = UNSET
     """How many keys the server had evicted, if any, and if they can have been jobs."""
+    run_id: str | UnsetType = UNSET
+
+    def is_of_same_master(self, earlier: "ChainStartRecord") -> bool:
+        """Return whether the server has neither restarted nor been a replica since a record."""
+        return bool(self.run_id) and self.run_id == earlier.run_id and not self.inherited
 
     def get_inherited_offset(self, position: str) -> int | None:
         """Return the offset of `inherited`, if it is in the same history as `position`."""

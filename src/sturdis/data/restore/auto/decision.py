@@ -183,7 +183,9 @@ def finalize_record(record: AutoRestore) -> AutoRestore:
     """Finalize a restore record, marking it `skipped` if every job was withheld."""
     if not record.may_have_run:
         return record
-    if record.doubtful_until_ms:
+    if record.reason:
+        reason = record.reason
+    elif record.doubtful_until_ms:
         period = units.format_duration(record.unobserved_ms / 1000)
         reason = f"they may have run while the server was not backed up for {period}"
     else:

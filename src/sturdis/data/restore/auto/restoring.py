@@ -42,6 +42,8 @@ from sturdis.queues import restore
 
 PROGRESS_INTERVAL_MS = 5_000
 
+EARLIER_RESTORE_REASON = "they may have run after an earlier restore"
+
 FOREIGN_N8N_REASON = (
     "they may belong to another deployment, and n8n's queue cannot be paused until you have checked"
 )
@@ -98,8 +100,10 @@ class AutoRestoreAttempt:
             """Restore the jobs that workers wait for, or return the record of a refusal."""
             nonlocal record, started
             outcomes = found.outcomes
+            # After a restart, a receipt with another address can still be of this server.
+            is_in_doubt = bool(found.doubts.other_targets)
             rerun_risk = RerunRisk(
-                until_ms,
+                clock.now_ms() if is_in_doubt else until_ms,
                 had_data=not started.started_empty,
                 may_have_cancellations=any(outcome.may_have_cancellations for outcome in outcomes),
             )
@@ -120,11 +124,13 @@ class AutoRestoreAttempt:
                     conn, split.urgent, split.urgent_summary, record, total, require_intact=check
                 )
             held = (outcome.queue for outcome in outcomes if outcome.pause_as)
-            withheld = (one.jobs["restored_before"] for one in outcomes if one.has_withheld_jobs)
+            skipped = sum(one.jobs["restored_before"] for one in outcomes if one.has_withheld_jobs)
+            if skipped or (is_in_doubt and split.withheld):
+                record = replace(record, reason=EARLIER_RESTORE_REASON)
             record = replace(
                 record,
                 held=tuple(dict.fromkeys((*record.held, *held))),
-                may_have_run=record.may_have_run + split.withheld + sum(withheld),
+                may_have_run=record.may_have_run + split.withheld + skipped,
                 left_out=record.left_out + sum(outcome.jobs["reused"] for outcome in outcomes),
                 queues=record.queues or tuple(outcome.queue for outcome in outcomes),
             )

@@ -341,7 +341,9 @@ class LostJobSearch:
                     )
                     went_back_whole |= bool(loss.came_back)
             for quiet in self._review.of_failed_jobs:
-                with_orphans.update(quiet.queues if quiet.position == restart.position else ())
+                with_orphans.update(
+                    quiet.with_orphans if quiet.position == restart.position else ()
+                )
             # A server that came back with all its jobs could run them before they were deleted.
             has_all_writes = record.has_all_writes(restart.position, restart.offset)
             came_back_whole = has_all_writes and not (record.from_aof and went_back_whole)

@@ -157,22 +157,23 @@ class ChainReviewer:
         if (loss.chain, loss.position, loss.unknown) not in recorded:
             self._review.losses.append(replace(loss, total_jobs=count_missing_jobs(loss)))
 
-    def _record_failed_job_loss(self, loss: StreamLoss, failed: Mapping[Queue, int]) -> None:
-        """Record a flush or a gap as a quiet loss if it removed only failed jobs."""
+    def _record_failed_job_loss(
+        self, loss: StreamLoss, deleted: Counter[Queue], orphaned: Counter[Queue]
+    ) -> None:
+        """Record a quiet loss of failed jobs, without those that a loss of other jobs includes."""
         is_loss = any(
             other.position == loss.position and any(lost.jobs for lost in other.queues)
             for other in self._review.losses
         )
-        if (queues := [queue for queue, jobs in failed.items() if jobs]) and not is_loss:
-            file = losses.compute_file_id(loss.position.rpartition(":")[0], loss.offset)
-            jobs = sum(failed.values())
+        if failed := +orphaned if is_loss else orphaned + deleted:
             quiet = QuietLoss(
-                cause=losses.name_cause(loss.cause, loss.position, loss.next_chain),
+                cause=loss.kind,
                 position=loss.position,
                 time_ms=loss.time_ms,
-                file=file,
-                queues=queues,
-                jobs=jobs,
+                file=losses.compute_file_id(loss.position.rpartition(":")[0], loss.offset),
+                queues=[*failed],
+                jobs=failed.total(),
+                with_orphans=[*+orphaned],
             )
             earlier = [other for other in self._review.of_failed_jobs if other != quiet]
             self._review.of_failed_jobs = [*earlier, quiet][-MAX_QUIET_LOSSES:]
@@ -227,7 +228,7 @@ class ChainReviewer:
                 if are_keys_jobs or self._have_keys_expired(loss, before):
                     self._review.explained.append(self._chain.name)
         except _UnreadableError as error:
-            if not losses.is_of_same_process(loss.position, loss.next_chain):
+            if not loss.position.startswith(self._chain.history):  # otherwise there was no restart
                 self._add_loss(replace(loss, unknown=str(error)))
 
     def _populate_gap_details(self, loss: StreamLoss, before: Chain) -> None:
@@ -239,6 +240,9 @@ class ChainReviewer:
         loss.keys_before = read_last_key_count(store, before)[0]
         loss.keys_after = segments.read_record(store, chain, chain.snapshots[0]).keys
         loss.most_keys = loss.keys_after
+        record = read_start_record(store, chain)
+        loss.has_kept_running = record.is_of_same_master(read_start_record(store, before))
+        loss.has_kept_running |= loss.position.startswith(chain.history)
 
     def _compare(
         self, loss: StreamLoss, previous: Chain, before: JobInventory, after: JobInventory
@@ -252,12 +256,12 @@ class ChainReviewer:
         comparisons = {
             queue: job_inventory.compare(queue, before, after, time_ms) for queue in queues
         }
-        is_same_history = losses.is_of_same_process(loss.position, loss.next_chain)
+        is_same_history = loss.position.startswith(self._chain.history)
         if not is_same_history:
             record = read_start_record(self._store, self._chain)
             restart = RestartGap(self._store, previous, loss, record)
             restart.evaluate_eventless_queues(comparisons, before, after)
-        orphans, failed = self._find_new_orphans(loss, previous, queues, before, after)
+        orphans, orphaned_failed = self._find_new_orphans(loss, previous, queues, before, after)
         load_states = partial(self._get_states_at, self._chain.snapshots[0].offset)
         for queue, comparison in comparisons.items():
             is_damaged = queue in orphans or (
@@ -290,9 +294,9 @@ class ChainReviewer:
                 self._add_unqueued_jobs(missing, queues, orphans, before, after)
             if missing:
                 self._add_loss(replace(loss, queues=missing, unknown=unknown))
-        for queue in (queue for queue in queues if verdicts[queue] == "lost"):
-            failed[queue] += job_inventory.count_failed(queue, before, after)
-        self._record_failed_job_loss(loss, failed)
+        lost_queues = (queue for queue in queues if verdicts[queue] == "lost")
+        failed = {queue: job_inventory.count_failed(queue, before, after) for queue in lost_queues}
+        self._record_failed_job_loss(loss, Counter(failed), orphaned_failed)
         stopped = dict.fromkeys(self._review.stopped_schedulers)
         for queue in queues:
             found = stuck_jobs.iter_stopped_schedulers(queue, before, after, load_states)
@@ -497,7 +501,7 @@ class ChainReviewer:
             loss.queues = []
             loss.unknown = str(error)
         self._add_loss(loss)
-        self._record_failed_job_loss(loss, failed)
+        self._record_failed_job_loss(loss, Counter(failed), Counter())
 
     def _read_deletions(self, unit: WriteUnit) -> bool:
         """Record unfinished jobs deleted by a write unit. Return True if there were any."""

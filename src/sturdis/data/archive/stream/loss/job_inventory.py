@@ -151,6 +151,8 @@ class JobInventory:
         """Sampled event IDs for each stream, used to identify an older snapshot."""
         self._first_events: dict[tuple[int, bytes], bytes] = {}
         self._has_repairs = False
+        self.limited_schedulers: set[tuple[int, bytes]] = set()
+        """The database and the key prefix of the jobs of each scheduler that has a `limit`."""
         self.staging: set[int] = set()
         """The staging databases used by `restore --replace`."""
 
@@ -268,6 +270,8 @@ class JobInventory:
             # The queue's name is not known yet, so `InventoryJob.number` checks the whole ID.
             is_named = not identity.is_generated(key.rpartition(b":")[2], fields[b"opts"])
             is_scheduled = is_named and _is_scheduled(key, fields)
+            if is_scheduled and b'"limit":' in fields[b"opts"]:
+                self.limited_schedulers.add((db, key.rpartition(b":")[0]))
             self._set_job(db, key, (timestamp, due_ms, is_named, is_finished, is_scheduled))
         elif is_finished:
             self._set_state(db, key, is_finished)

@@ -83,11 +83,8 @@ class DetectedLoss(Struct, frozen=True):
     """The reason the loss is uncertain. Its data is then retained, but no alert is sent."""
     is_partly_accepted: bool = False
     came_back: losses.RestartDataState = ""
-
-    @property
-    def kind(self) -> str:
-        """See `losses.name_cause`."""
-        return losses.name_cause(self.cause, self.position, self.chain)
+    kind: str = "restart"
+    """See `StreamLoss.kind`."""
 
     def __str__(self) -> str:
         when = layout.format_time_ms(self.time_ms)
@@ -201,6 +198,7 @@ def summarize_job_loss(loss: StreamLoss) -> DetectedLoss:
         unknown=loss.unknown,
         is_partly_accepted=loss.is_partly_accepted,
         came_back=loss.came_back,
+        kind=loss.kind,
     )
 
 

@@ -17,8 +17,8 @@ from sturdis.model.bullmq.queues import Queue, queue_from_base
 
 def is_quiet(event: DeletionEvent, queue: Queue, expected: Expectations) -> bool:
     """Return whether an event deleted uncompleted jobs without counting as data loss."""
-    if event.kind == "del":  # a key's name does not show the job's state
-        return False
+    if event.kind == "del":  # only the name of the failed set shows the state of its jobs
+        return event.took_failed
     if not event.took_unfinished:
         return event.took_failed
     return event.kind == "clean" or expected.allows_deletion(event.kind, queue)

@@ -190,7 +190,7 @@ def close_loss(loss: StreamLoss) -> ClosedLoss:
     return ClosedLoss(
         point=loss.position,
         time_ms=Chain(loss.next_chain, (), ()).started_ms if is_restart else loss.time_ms,
-        kind=losses.name_cause(loss.cause, loss.position, loss.next_chain),
+        kind=loss.kind,
         jobs=loss.total_jobs,
         outcome=outcome,
         since_ms=loss.time_ms if is_restart else 0,

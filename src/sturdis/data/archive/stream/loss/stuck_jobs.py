@@ -122,8 +122,11 @@ def iter_stopped_schedulers(
     for name, score in states.get_scores(queue.db or 0, queue.key(b"repeat")).items():
         due_ms = parse_due_time(b"%f" % score)
         ids = [*next_job_ids(name, due_ms)]
-        if runnable.isdisjoint(ids) and not prefixes.isdisjoint(map(get_scheduler_prefix, ids)):
-            yield StoppedScheduler(queue, name, due_ms)
+        own_prefixes = prefixes.intersection(map(get_scheduler_prefix, ids))
+        if own_prefixes and runnable.isdisjoint(ids):
+            keys = ((queue.db or 0, queue.key(prefix)) for prefix in own_prefixes)
+            has_limit = not before.limited_schedulers.isdisjoint(keys)
+            yield StoppedScheduler(queue, name, due_ms, has_limit)
 
 
 def has_dangling_ids(

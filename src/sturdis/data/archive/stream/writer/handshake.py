@@ -167,6 +167,7 @@ class ReplicationHandshake:
             flushes=flushes or UNSET,
             observed_stop=(is_restart and flushes == 0) or UNSET,
             evictions=count_job_evictions(server.info) or UNSET,
+            run_id=server.info.get("run_id") or UNSET,
         )
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)
