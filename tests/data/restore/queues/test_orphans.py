@@ -357,3 +357,26 @@ def test_restored_bull_job_that_fails_by_stalling_is_not_lost_again(backup_env):
     backup_env.server.call("ZADD", "bull:mails:failed", 1, job)
     backup_env.export()
     assert backup_env.losses() == []
+
+
+@pytest.mark.tier("older-bullmq")
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_run_of_an_evicted_bull_job_after_a_gap_is_not_taken_for_a_successor(backup_env):
+    backup_env.app(OLD_JOBS + "await add('mails', { jobId: 'order-1' });", "bull")
+    with backup_env.backed_up():
+        evict_keys(backup_env.server, "bull:mails:order-1")
+        backup_env.server.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    backup_env.export()
+    assert backup_env.losses() == [({"mails": 1}, False)]
+
+    with backup_env.backed_up():
+        run = "queue('mails').process(async () => 1);"
+        backup_env.app(
+            f"{run} await new Promise((r) => queue('mails').on('completed', r));", "bull"
+        )
+        backup_env.journaled.await_change("order-1", "completed")
+    report = backup_env.restore("--loss", "all")
+
+    assert [queue["queue"] for queue in report["paused_queues"]] == ["mails"]
+    backup_env.restart(backup_env.save())
+    assert backup_env.server.call("HEXISTS", "bull:mails:order-1", "data")

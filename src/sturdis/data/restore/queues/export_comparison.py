@@ -304,6 +304,7 @@ class PartComparison:
         # Only an orphan's hash has shown that it has not run.
         has_lost_proof = is_gone and self._may_have_been_orphan(job)
         is_unsure = job.doubt in ("may_have_run", "vanished") or was_seen or has_lost_proof
+        is_unsure |= job.id in events.doubtful_ids
         restore = self._find_earlier_restore(name, job)
         explained: rules.RestoreDecision | None = None
         if job.doubt == "removed" or (job.doubt == "vanished" and not self._part.is_named):

@@ -29,6 +29,8 @@ class LaterEvents:
         self._deletion = deletion
         self._last_changes: dict[str, changes.JobChange] = {}
         self._added: set[str] = set()
+        self.doubtful_ids: set[str] = set()
+        """The Bull IDs that have ended after a gap, as a successor or without any data."""
         self.was_deleted = False
         """Whether the queue has been deleted or rolled back since."""
         self._bull_jobs: dict[str, int] = {}
@@ -37,8 +39,11 @@ class LaterEvents:
     def watch_bull_job(self, job: JobLine) -> None:
         """Have `read` look for a Bull job's successor, which only the journal shows."""
         is_scheduled = identity.get_scheduler_prefix(to_bytes(job.id), job.fields)
-        if not (job.state in FINISHED_STATES or is_scheduled or has_generated_id(job)):
-            added_ms = as_int(to_bytes(job.fields["timestamp"]))
+        added_ms = as_int(to_bytes(job.fields["timestamp"]))
+        is_renamed = job.id.endswith(f"-{added_ms}")
+        if not (
+            job.state in FINISHED_STATES or is_scheduled or is_renamed or has_generated_id(job)
+        ):
             self._bull_jobs[job.id] = max(self._deletion.noticed_ms, added_ms)
 
     def read(self, store: Store, conn: RedisConnection, queue: Queue, now: QueueCounters) -> None:
@@ -64,11 +69,12 @@ class LaterEvents:
         is_custom: dict[str, bool] = {}
         # Without an add, a worker has only run the ID that the lost job has left in its list.
         added: set[str] = set()
+        may_be_listed = self._deletion.kind in ("eviction", "del")
+        has_gap = False
         journal = history.read_since(store, min(self._bull_jobs.values()))
         blocks = (block for segment in journal for block in segment.blocks)
         for block in (block for block in blocks if block.name == self._state.name):
-            if block.gap and block.is_blind:
-                added.update(self._bull_jobs)
+            has_gap |= bool(block.gap) and block.is_blind
             for change in block.changes:
                 if event_sort_key(change.event)[0] <= self._bull_jobs.get(change.id, float("inf")):
                     continue
@@ -78,9 +84,14 @@ class LaterEvents:
                     added.add(change.id)
                 # An unread job may be unrelated if the counter has reached its ID.
                 is_reached = identity.may_be_generated(change.id) and int(change.id) <= counter
-                has_ended = change.state in FINISHED_STATES and change.id in added
-                if has_ended and is_custom.get(change.id, not is_reached):
+                if not (
+                    change.state in FINISHED_STATES and is_custom.get(change.id, not is_reached)
+                ):
+                    continue
+                if change.id in added or (has_gap and not may_be_listed):
                     self._added.add(change.id)
+                elif has_gap:
+                    self.doubtful_ids.add(change.id)
 
     def get_end(self, job: JobLine) -> str:
         """Return `completed` or `removed` if a job that was back has ended that way."""
