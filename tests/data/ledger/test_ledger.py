@@ -8,6 +8,7 @@ import pytest
 from sturdis.access.bullmq import export_format
 from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
 from sturdis.access.bullmq.spill import temporary_database
+from sturdis.data.archive.exports.review.evictions import count_missing_keys
 from sturdis.data.ledger import events, lines, reused_ids, table
 from sturdis.data.ledger.losses import Circumstances, group_missing_jobs
 from sturdis.data.ledger.restores import Restore, RestoredJob, enter_restore
@@ -412,3 +413,16 @@ def test_message_from_before_a_flush_does_not_hide_the_end_of_an_exported_job(
 
     doubts = queue.conclude()
     assert (doubts["1"], doubts.get("2")) == ("", doubt)
+
+
+def test_job_that_may_have_run_does_not_account_for_an_evicted_key(database):
+    queue = Simulation(database, major=2)
+    queue.add()
+    hole = queue.ledger.add_hole(queue.queue, 2, is_blind=True, wipe="rollback", reason="reset")
+    hole.may_reuse_ids = True
+    queue.run()
+    queue.add()
+    queue.drain()
+
+    assert sorted(queue.conclude().values()) == ["", "vanished"]
+    assert count_missing_keys(queue.ledger, queue.queue) == 1

@@ -92,7 +92,7 @@ def mark_damaged_jobs(period: Period, server: PairedServer, evictions: int) -> N
                 _mark_evicted_failures(ledger, queue, conn, live_queue)
             if evictions or (period.restart and queue.is_bull):
                 _mark_dangling_ids(ledger, queue, conn, live_queue)
-            unexplained -= _count_missing_keys(ledger, queue)
+            unexplained -= count_missing_keys(ledger, queue)
             unexplained -= _mark_childless_parents(period, queue, conn, live_queue)
     if not evictions:
         return
@@ -266,13 +266,14 @@ def _exclude_completed_orphans(
                 ledger.update(queue, "presence = 'present'", "serial = ?", serial)
 
 
-def _count_missing_keys(ledger: Ledger, queue: QueueHistory) -> int:
+def count_missing_keys(ledger: Ledger, queue: QueueHistory) -> int:
     """Count the missing hashes, and the lists and sets whose jobs have lost their place."""
     # Which key holds a waiting job depends on the version, a pause and the job's priority.
     key = "CASE WHEN state IN ('paused', 'prioritized') THEN 'waiting' ELSE state END"
     (lists,) = ledger.select(queue, f"count(DISTINCT {key})", _IS_ORPHAN).fetchone()
     # It was not removed on purpose, and cannot have run or been wiped in a hole.
     is_missing = f"{IS_EXPECTED} AND presence = '' AND cause IS NULL AND seen > ?"
+    is_missing += " AND NOT unseen_until_ms"
     last_step = max((hole.step for hole in queue.holes), default=-1)
     return int(lists) + ledger.count(queue, is_missing, last_step)
 
