@@ -334,3 +334,23 @@ def test_jobs_are_not_repeated_if_the_backup_could_not_reach_the_server(backup_e
         backup.await_change("1")
         report = backup_env.restore("--loss", "all", exit_code=UNDETERMINED)
         assert len(report["restored_before"]) == 5
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_job_that_ran_between_two_restarts_from_one_snapshot_is_not_repeated(backup_env):
+    backup_env.app(build_add_script("mails", 1) + build_finish_script("mails", 1))
+    snapshot = backup_env.save()
+    backup_env.app("await queue('mails').add('a', {}, { jobId: 'order-1' });")
+    with backup_env.backed_up():
+        backup_env.restart(snapshot)
+        wait_until(lambda: backup_env.status()["open_losses"], "the loss is listed")
+    backup_env.restore_losses()
+    backup_env.app(build_finish_script("mails", 1))
+    backup_env.restart(snapshot)
+    backup_env.app("await queue('mails').add('a', {}, { delay: 36e5 });")
+
+    sturdis("restore", backup_env.address, "--into", backup_env.url, "--loss", "all", "--yes")
+
+    assert count_waiting_jobs(backup_env) == 0 or backup_env.server.call(
+        "HEXISTS", "bull:mails:meta", "paused"
+    )

@@ -135,7 +135,7 @@ def compare_counters(period: Period, queue: QueueHistory, now: QueueCounters | N
             hole.wipe = "rollback"
     for restore in queue.restores:
         if restore.is_erased and not queue.has_evictions:
-            _prove_wipe(period, queue, restore.step)
+            _prove_erased_restore(period, queue, restore.step)
 
     # If the events continue without a gap, only the counter itself can have been evicted.
     if queue.reuse.overwritten or (queue.has_evictions and has_continuous_events(period, queue)):
@@ -162,6 +162,14 @@ def compare_counters(period: Period, queue: QueueHistory, now: QueueCounters | N
     for (step,) in steps:
         if any(ledger.iter_generated_jobs(queue, f"{is_reused} AND restored = ?", step)):
             _prove_wipe(period, queue, step)
+
+
+def _prove_erased_restore(period: Period, queue: QueueHistory, step: int) -> None:
+    """Record the deletion of a restore's markers, and of its jobs' events if none were read."""
+    is_unseen = not queue.is_bull and not any(hole.step > step for hole in queue.holes)
+    _prove_wipe(period, queue, step)
+    for hole in queue.holes:
+        hole.is_blind |= is_unseen and hole.step > step
 
 
 def has_continuous_events(period: Period, queue: QueueHistory) -> bool:
