@@ -469,3 +469,19 @@ def test_records_an_eviction_with_the_events_that_follow_it(backup_env):
         env.journaled.await_change("1", "completed")
         env.restart()
     assert any(block.evicted_after is not None for block in env.journaled.blocks())
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+@pytest.mark.tier("older-bullmq")
+def test_due_job_that_a_bull_scheduler_still_points_to_is_lost_in_an_eviction(backup_env):
+    call = backup_env.server.call
+    backup_env.app("await queue('mails').add({}, { repeat: { every: 1000 } });", "bull")
+    backup_env.app("await queue('other').add({}, { delay: 36e5 });", "bull")
+    (job,) = call("KEYS", "bull:mails:repeat:*")
+    with backup_env.backed_up():
+        wait_until(lambda: clock.now_ms() > int(job.rpartition(b":")[2]), "the job is due")
+        keys = ("bull:mails:delayed", "bull:mails:wait", job, "bull:other:delayed")
+        evict_keys(backup_env.server, *keys)
+        backup_env.restore_losses()
+    backup_env.restart(backup_env.save())
+    assert backup_env.unfinished("mails") == 1

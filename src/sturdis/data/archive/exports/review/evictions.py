@@ -329,7 +329,7 @@ def _mark_stopped_schedulers(
         is_stopped = "1" if live_due is None else "presence = '' AND unseen_until_ms"
         condition = f"id = ? AND holds_id AND NOT is_lost AND {is_stopped} AND {_HAS_CONTENT}"
         for job in ledger.next_jobs.get_ids(to_bytes(scheduler.id), scheduler.due_ms):
-            if queue.is_blind_after(0) and not queue.wipes:
+            if (live_due is not None or queue.is_blind_after(0)) and not queue.wipes:
                 _mark_unstarted_job(ledger, queue, job, is_proven=live_due is not None)
             if period.may_have_evicted_jobs and not queue.wipes:
                 queue.evicted.update(
