@@ -126,6 +126,12 @@ class ScheduledJob(NamedTuple):
         return self._replace(is_finished=False, has_started=False)
 
 
+def has_end(scheduler: Scheduler, job: ScheduledJob) -> bool:
+    """Return whether a scheduler has a limit or an end date, and so can stop on purpose."""
+    limit = scheduler.limit or _int_or_zero(_parse_repeat_options(job.options).get("limit"))
+    return bool(limit or scheduler.end_ms)
+
+
 def diagnose_scheduler(
     scheduler: Scheduler, job: ScheduledJob | None, now_ms: int
 ) -> ProblemKind | None:

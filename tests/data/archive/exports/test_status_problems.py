@@ -186,3 +186,28 @@ def test_backup_from_the_future_is_not_reported_as_recent(backup):
     storage.write_record(backup.store, future)
     backup.store.upload(future.data_names[0], [*backup.store.read(record.data_names[0])])
     assert [fault.code for fault in inventory.check_status(backup.store).faults] == ["unknown"]
+
+
+@pytest.mark.parametrize(("limit", "is_stuck"), [(0, True), (2, False)])
+def test_scheduler_is_stuck_once_a_job_that_was_active_at_the_restore_ends(
+    server, backup, limit, is_stuck
+):
+    job = "repeat:daily:1000"
+    server.call_all(
+        [
+            ("ZADD", "bull:mails:repeat", 1000, "daily"),
+            ("HSET", "bull:mails:repeat:daily", "every", 1000, "ic", 2, "limit", limit),
+            ("HSET", f"bull:mails:{job}", "timestamp", 1, "processedOn", 1000, "opts", "{}"),
+            ("LPUSH", "bull:mails:active", job),
+        ]
+    )
+    target = at_address(backup.url)
+    with target.link() as conn:
+        checked = blocked.check(conn, [Queue("bull", "mails")])
+        blocked.record(backup.store, conn, checked)
+    assert (checked.stuck, blocked.find_still_stuck(backup.store, target)) == ([], [])
+
+    server.call("DEL", "bull:mails:active", f"bull:mails:{job}")
+    assert [item.id for item in blocked.find_still_stuck(backup.store, target)] == [
+        "daily"
+    ] * is_stuck

@@ -54,7 +54,7 @@ def add_restore_history(
         jobs = units.pluralize(
             len(recorded), "parent job or scheduler", "parent jobs or schedulers"
         )
-        note = f"a restore left {jobs} stuck. To check whether that is fixed, pass the server"
+        note = f"a restore may have left {jobs} stuck. To check, pass the server"
         return replace(status, notes=[*status.notes, note])
     return status
 

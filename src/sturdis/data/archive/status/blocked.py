@@ -22,7 +22,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.bullmq.schedulers import diagnose_scheduler
+from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler, diagnose_scheduler, has_end
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.commands import Commands
 from sturdis.text import units
@@ -52,6 +52,8 @@ class StuckCheckResult(Struct, frozen=True):
     stuck: Sequence[StuckItem] = ()
     gaps: Sequence[str] = ()
     """Reasons why the check was incomplete."""
+    suspects: Sequence[StuckItem] = ()
+    """Schedulers whose job has started, and that stop unless its worker adds the next one."""
 
 
 def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
@@ -92,7 +94,16 @@ def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
                 gaps.append(f"{_format_job_list(items, 'scheduler')} {_STOPPED_REASON}")
             else:
                 stuck |= dict.fromkeys(items)
-        return StuckCheckResult([*stuck], [*result.report.gaps, *gaps])
+        gaps = [*result.report.gaps, *gaps]
+    suspects = [
+        StuckItem("scheduler", queue, to_text(scheduler.id))
+        for queue in (
+            Queue(name.prefix, name.name, _resolve_db(conn, name) or None) for name in names
+        )
+        for scheduler, job in _iter_schedulers(conn, queue)
+        if job and job.has_started and not (job.is_finished or has_end(scheduler, job))
+    ]
+    return StuckCheckResult([*stuck], gaps, suspects[:MAX_RECORDED])
 
 
 def _find_schedulers_of_orphans(
@@ -101,16 +112,20 @@ def _find_schedulers_of_orphans(
     """Return the schedulers whose next job has a hash, but is in no state."""
     if not (jobs := {job for job in orphans if job.startswith(layout.SCHEDULED_JOB_PREFIX)}):
         return []
+    return [
+        scheduler.id for scheduler, job in _iter_schedulers(conn, queue) if job and job.id in jobs
+    ]
+
+
+def _iter_schedulers(
+    conn: RedisConnection, queue: Queue
+) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     with (
         Masters(conn) as masters,
         keyspace.using_database(master := masters.get_connection(queue), queue.db or 0),
     ):
-        return [
-            scheduler.id
-            for names in reader.scan_members(master, queue.key(b"repeat"))
-            for scheduler, job in schedulers.read_schedulers(master, queue, names)
-            if job and job.id in jobs
-        ]
+        for names in reader.scan_members(master, queue.key(b"repeat")):
+            yield from schedulers.read_schedulers(master, queue, names)
 
 
 def record(store: Store, conn: RedisConnection, checked: StuckCheckResult) -> None:
@@ -123,7 +138,7 @@ def record(store: Store, conn: RedisConnection, checked: StuckCheckResult) -> No
     still_stuck = [*_iter_still_stuck(conn, previously_stuck)]
     if still_stuck != [*previously_stuck] and _is_other_server(store, conn):
         still_stuck = [*previously_stuck]  # they may still be stuck on the backed-up server
-    currently_stuck = [*dict.fromkeys((*still_stuck, *checked.stuck))]
+    currently_stuck = [*dict.fromkeys((*still_stuck, *checked.stuck, *checked.suspects))]
     if currently_stuck != [*previously_stuck]:
         restores.record_stuck(store, currently_stuck)
 
