@@ -1,13 +1,15 @@
 """What a replication backup reports about the deletions in a gap between two chains."""
 
 import json
+import math
 from contextlib import ExitStack
 
 import pytest
 
 from sturdis.access.local import clock
-from sturdis.data.archive.notices import DataLossDetected
-from sturdis.data.archive.stream.writer import loss_watch
+from sturdis.data.archive import layout
+from sturdis.data.archive.stores.store import list_backup_objects
+from sturdis.data.archive.stream.writer.loss_watch import LossMonitor
 from tests.support.backup_sites import StreamEnv, build_add_script
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
@@ -135,10 +137,18 @@ def test_offers_the_jobs_of_a_failed_set_that_is_deleted_outside_of_a_gap(env):
     assert env.server.call("ZRANGE", "bull:bills:failed", 0, -1) == (b"1",)
 
 
-def test_slow_search_does_not_delay_the_alert_after_a_restart(env, monkeypatch):
-    monkeypatch.setattr(loss_watch, "SLOW_REVIEW_SECONDS", -1)
-    monkeypatch.setattr(loss_watch, "BACKOFF_FACTOR", 1e9)
+def test_slow_search_does_not_delay_the_alert_after_a_restart(env):
     env.plant("mails", 3)
-    with env.backed_up():
+    monitor = LossMonitor(env.store, compute_backoff=lambda _cpu_seconds: math.inf)
+
+    def find_losses():
+        monitor.start_review(dict(list_backup_objects(env.store)))
+        return monitor.found
+
+    with env.backed_up(), monitor.running():
+        (chain,) = layout.group_chains(list_backup_objects(env.store))
+        assert find_losses() == []
+        wait_until(lambda: monitor.get_bases(chain.name) is not None, "the first search has ended")
         env.restart()
-        assert "lost 3 jobs" in env.archiver.next(DataLossDetected).what
+        wait_until(find_losses, "the loss is found")
+        assert "lost 3 jobs" in str(monitor.found[0])

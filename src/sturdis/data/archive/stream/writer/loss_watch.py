@@ -5,7 +5,7 @@ continues where the last one ended; see data/archive/stream/loss/review.py.
 """
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from threading import Event
@@ -30,6 +30,11 @@ SLOW_REVIEW_SECONDS = 2.0
 BACKOFF_FACTOR = 3
 
 
+def compute_backoff_seconds(cpu_seconds: float) -> float:
+    """Return how long to pause after a review."""
+    return BACKOFF_FACTOR * cpu_seconds if cpu_seconds > SLOW_REVIEW_SECONDS else 0.0
+
+
 class _StoppedError(Exception):
     """Raised to cancel a review."""
 
@@ -37,8 +42,11 @@ class _StoppedError(Exception):
 class LossMonitor:
     """Detects data loss in a background thread, because reading snapshots is slow."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(
+        self, store: Store, compute_backoff: Callable[[float], float] = compute_backoff_seconds
+    ) -> None:
         self._store = store
+        self._compute_backoff = compute_backoff
         self._review: LossReview | None = None
         self._quiet = DeletionFreeRange()
         self._reviewed_bases: dict[str, frozenset[bytes]] = {}
@@ -172,8 +180,8 @@ class LossMonitor:
             return
         with suppress(SturdisError):  # the saved review is only a cache, and saving is retried
             self._save(current, job_losses)
-        if (elapsed := time.thread_time() - started_at) > SLOW_REVIEW_SECONDS:
-            self._paused_until = time.monotonic() + BACKOFF_FACTOR * elapsed
+        cpu_seconds = time.thread_time() - started_at
+        self._paused_until = time.monotonic() + self._compute_backoff(cpu_seconds)
         self.found = [*self._key_losses, *job_losses]
         self.has_failed = False
 
