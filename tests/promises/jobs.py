@@ -5,6 +5,8 @@ import asyncio
 import bullmq
 import redis
 
+from tests.support.servers import wait_until
+
 QUEUE = "mails"
 
 PASSWORD = "sample-password"
@@ -60,6 +62,12 @@ def wait_for_archive(url):
     with redis.Redis.from_url(url, socket_timeout=None) as client:
         client.incr("archived")
         client.wait(1, 0)
+
+
+def wait_for_append_only_file(url):
+    """Wait until the file has all writes. A server holds them back while an fsync is slow."""
+    with redis.Redis.from_url(url) as client:
+        wait_until(lambda: client.info()["aof_buffer_length"] == 0, "the buffer is written")
 
 
 def master_url(variables):

@@ -86,6 +86,7 @@ def entries(build):
         url = variables["REDIS_URL"]
         jobs.wait_for_archive(url)
         jobs.add(url)
+        jobs.wait_for_append_only_file(url)
         shutil.copytree(build.folder / "data/appendonlydir", build.folder / "damaged/appendonlydir")
         yield from _routes(build)
         yield from _calls(build, ON_A_SERVER)
