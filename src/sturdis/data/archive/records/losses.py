@@ -251,7 +251,7 @@ class QuietLoss(Struct, frozen=True):
     queues: list[Queue]
     jobs: int
     with_orphans: list[Queue] = []
-    """Those of the queues whose failed jobs have only lost their sorted set."""
+    """The queues whose failed jobs have lost their sorted set, but kept their hashes."""
 
 
 class StoppedScheduler(Struct, frozen=True):

@@ -81,7 +81,7 @@ def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
             db = _resolve_db(conn, queue)
             if problem.kind not in _CHECKED_KINDS or (queue.base, db) not in queue_keys:
                 continue
-            name = Queue(queue.prefix, queue.name, db or None)
+            name = _qualify_queue(conn, queue)
             ids: Iterable[bytes] = (finding.name for finding in result.findings(problem))
             if problem.kind is ProblemKind.JOB_LOST:
                 ids = _find_schedulers_of_orphans(conn, name, ids)
@@ -97,9 +97,7 @@ def check(conn: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
         gaps = [*result.report.gaps, *gaps]
     suspects = [
         StuckItem("scheduler", queue, to_text(scheduler.id))
-        for queue in (
-            Queue(name.prefix, name.name, _resolve_db(conn, name) or None) for name in names
-        )
+        for queue in (_qualify_queue(conn, name) for name in names)
         for scheduler, job in _iter_schedulers(conn, queue)
         if job and job.has_started and not (job.is_finished or has_end(scheduler, job))
     ]
@@ -182,8 +180,10 @@ def _is_dead(conn: RedisConnection, stopped: StoppedScheduler) -> bool:
         if job and not job.is_finished:
             return not schedulers.is_pending(conn, stopped.queue, job.id)
         # Bull stores a limit only in the jobs, so only the backup still knows that there is none.
-        known = scheduler if stopped.has_limit else scheduler._replace(stores_limit=True)
-        return diagnose_scheduler(known, job, clock.now_ms()) is ProblemKind.SCHEDULER_DEAD
+        with_known_limit = scheduler if stopped.has_limit else scheduler._replace(stores_limit=True)
+        return (
+            diagnose_scheduler(with_known_limit, job, clock.now_ms()) is ProblemKind.SCHEDULER_DEAD
+        )
     return False
 
 
@@ -217,6 +217,11 @@ def _format_job_list(stuck: Sequence[StuckItem], noun: str) -> str:
 
 def _resolve_db(conn: RedisConnection, queue: Queue) -> int:
     return conn.address.db if queue.db is None else queue.db
+
+
+def _qualify_queue(conn: RedisConnection, queue: Queue) -> Queue:
+    """Return a queue as the backup names it, whichever database the connection has selected."""
+    return Queue(queue.prefix, queue.name, _resolve_db(conn, queue) or None)
 
 
 def _iter_still_stuck(

@@ -124,7 +124,7 @@ class AutoRestoreAttempt:
                     conn, split.urgent, split.urgent_summary, record, total, require_intact=check
                 )
             held = (outcome.queue for outcome in outcomes if outcome.pause_as)
-            skipped = sum(one.jobs["restored_before"] for one in outcomes if one.has_withheld_jobs)
+            skipped = _count_restored_before(found)
             if skipped or (is_in_doubt and split.withheld):
                 record = replace(record, reason=EARLIER_RESTORE_REASON)
             record = replace(
@@ -312,3 +312,9 @@ def build_options(
 def build_request(address: str, program: str | None) -> QueueRestoreRequest:
     """Build the base request for an automatic restore."""
     return QueueRestoreRequest(address, (), Latest(), server=program)
+
+
+def _count_restored_before(search: SearchResult) -> int:
+    """Count the jobs that are withheld because an earlier restore has written them."""
+    outcomes = (outcome for outcome in search.outcomes if outcome.has_withheld_jobs)
+    return sum(outcome.jobs["restored_before"] for outcome in outcomes)

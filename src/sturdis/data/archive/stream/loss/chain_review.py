@@ -299,8 +299,8 @@ class ChainReviewer:
         self._record_failed_job_loss(loss, Counter(failed), orphaned_failed)
         stopped = dict.fromkeys(self._review.stopped_schedulers)
         for queue in queues:
-            found = stuck_jobs.iter_stopped_schedulers(queue, before, after, load_states)
-            stopped |= dict.fromkeys(found)
+            schedulers = stuck_jobs.iter_stopped_schedulers(queue, before, after, load_states)
+            stopped |= dict.fromkeys(schedulers)
         self._review.stopped_schedulers = [*stopped][-MAX_STOPPED_SCHEDULERS:]
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
 

@@ -37,7 +37,7 @@ class LossReview(Struct):
     overwrites: dict[str, list[DeletionEvent]] = {}
     """For each chain, where overwrites began. A search for deletions cannot find them."""
     closed: list[ClosedLoss] = []
-    """The latest losses that have ended. Their `kind` is that of the `StreamLoss`."""
+    """The latest losses that have ended. See `StreamLoss.kind` for their `kind`."""
     stranded: list[StrandedJob] = []
     """A restore needs this list, since their deletion looks like normal processing."""
     lost_at_end: dict[str, list[LostQueue]] = {}
